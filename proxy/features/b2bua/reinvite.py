@@ -22,7 +22,7 @@ from proxy.features.topology_hiding.session_timers import (
     reinvite_timer_headers,
     store_sent_sdp,
 )
-from proxy.features.uac.dialog_requests import GLARE_STATUSES
+from proxy.features.uac.dialog_requests import GLARE_STATUSES, via_branch_seed
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 from proxy.sip.uri import parse_uri
@@ -96,6 +96,8 @@ class Reinvite(TimerOwner):
             ):
                 headers += self.connected_line
             content = RequestContent(headers, self.sent_sdp)
+            party = CallEnd(record.key, b"", leg.tag, self.end.is_caller)
+            self.transfer.reinvite_seeds[party] = via_branch_seed(party, "INVITE", self.cseq)
             what = ("INVITE", self.cseq, self.on_final_status, content)
             self.transfer.sender.send_in_dialog_request(
                 record, leg, self.end.is_caller, *what, None, self.on_response

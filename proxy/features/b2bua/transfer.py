@@ -129,6 +129,8 @@ class Transfer(TimerOwner):
         self.target_tag = b""  # To tag of the transfer target's 2xx
         self.late_2xx_acks: dict[CallEnd, AckRequest] = {}  # ACKs for unwanted 2xx responses
         self.offer_request: TransfereeOfferRequest | None = None  # asks the transferee for an offer
+        # by party: the seed of the Via branch of the latest re-INVITE
+        self.reinvite_seeds: dict[CallEnd, bytes] = {}
         self.is_backing_off = False  # our re-INVITE met glare and will be retried
         self.glare_retries = 0  # number of retries after glare
         self.acknowledgement: AckRequest | None = None

@@ -126,6 +126,11 @@ class VirtualIpWatcher:
             layer.abandon_transaction(refer)
         if transfer.target_request is not None:
             drop_request(transfer.target_request)
+        # A re-INVITE that still has a transaction would not be sent again.
+        for seed in transfer.reinvite_seeds.values():
+            branch = self.worker.signer.via_branch_for_own_request(seed)
+            if client := layer.find_client_transaction(branch, "INVITE"):
+                layer.abandon_transaction(client)
         if transfer.invite is not None:
             transfer.bridges.loopback.handlers.pop(transfer.invite.branch, None)
         transfer.invite = None
@@ -319,7 +324,7 @@ class CallTakeover:
         if dialog.key in bridges.transfers or not bridges.needs_invite_to_target(plan):
             return False
         if self.handles_call(hash_call_id(dialog.call_id)):
-            bridges.sender.run_due_actions(dialog.key)
+            bridges.sender.run_due_actions(dialog.key, has_message=True)
         return True
 
     def attach_replay(self, request: ServerRequest, dialog: Dialog) -> None:

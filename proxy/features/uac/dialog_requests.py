@@ -12,6 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from proxy.cluster.tags import NODE_BITS
 from proxy.core.client_request import STATUS_UNREACHABLE, ClientRequest, ignore_status
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.flows import current_received_address
@@ -47,6 +48,7 @@ from proxy.dialog.local_requests import (
 )
 from proxy.dialog.session_timers import active_session_timers, record_session_refresh
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.dialog.store import dialog_record_version
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.dialog_tracking.call_tracker import CallTracker
@@ -68,6 +70,7 @@ from proxy.sip.digest_client import AUTH_HEADERS_BY_STATUS, DigestClient
 from proxy.sip.message import Message, parse
 from proxy.transaction.layer import Transaction
 from proxy.transaction.timers import TimerOwner
+from proxy.versions.hlc import version_milliseconds
 
 END_HEADERS = b"end_headers"  # dialog variable with extra headers for operator-requested BYEs
 DIALOG_GONE_STATUSES = frozenset({408, 481})
@@ -77,6 +80,7 @@ LOCAL_BYE_DELAY_S = 0.1
 REQUEST_PENDING = 491
 GLARE_STATUSES = frozenset({REQUEST_PENDING, 500})  # glare, RFC 3261 §14.2
 GLARE_RETRY_S = 5
+PEER_IDLE_MS = 5_000  # a node that runs a transfer changes its record every two or three seconds
 SESSION_METHODS = ("INVITE", "UPDATE")
 CODE_OF_CANCELLED = 487
 PING_END_REASONS = {
@@ -103,11 +107,12 @@ class InDialogSender:
         calls = self.worker.features.get(CallTracker)
         return None if calls is None else calls.bridges
 
-    def run_due_actions(self, key: bytes) -> None:
+    def run_due_actions(self, key: bytes, has_message: bool = False) -> None:
         """Carry out what the record of the dialog `key` now calls for.
 
         That may be sending BYEs or keepalive pings, releasing the media relay, or the next step of
-        a transfer. Other processes request this when the dialog's timer expires.
+        a transfer. Other processes request this when the dialog's timer expires. `has_message`
+        is True if a message of the transfer has just reached this node.
         """
         dialog = self._open(key)
         if dialog is None:
@@ -117,6 +122,8 @@ class InDialogSender:
             return
         record = dialog.record()
         if record.owner_node != self.tracker.store.rules.node:
+            if record.transfer_state and not has_message and self._is_peer_still_acting(dialog):
+                return
             confirm_without_ack(record)
         reason = due_end_reason(record, self.worker.wall, self.intervals)
         is_silence = reason in SILENCE_REASONS and not record.flags & at.END_REQUESTED
@@ -131,6 +138,18 @@ class InDialogSender:
             self.bridges.run_due_actions(dialog)
         elif record.next_check_at <= self.worker.wall:
             self._ping(dialog, pings_due(record, self.worker.wall, self.intervals))
+
+    def _is_peer_still_acting(self, dialog: Dialog) -> bool:
+        """Return True if a returning peer has just changed a call although this node is active.
+
+        Both nodes then have the virtual IP, and the peer is the one that gets the call's messages.
+        It stops once it learns of this node's activation.
+        """
+        store, payload = self.tracker.store, dialog.encoded_record
+        changed_ms = version_milliseconds(dialog_record_version(payload))
+        activated_ms = store.sharing_tag_epoch(payload) >> NODE_BITS
+        is_recent = 0 < activated_ms < changed_ms and abs(store.wall_ms - changed_ms) < PEER_IDLE_MS
+        return is_recent and store.peer_state() != PEERS_IN_SYNC
 
     def _clean_up(self, dialog: Dialog) -> None:
         """Send an ended call's pending BYEs, release its media and notify its bridged call."""

@@ -28,18 +28,7 @@ def simulate(*words: str, before: str = "") -> subprocess.CompletedProcess[str]:
     )
 
 
-def known_bug(seeds: str, reason: str) -> object:
-    return pytest.param(seeds, marks=pytest.mark.xfail(reason=reason, strict=False))
-
-
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        "0-19",
-        "20-33 35-99 --short",
-        known_bug("34 --short", "a transfer is lost if it completes while a split heals"),
-    ],
-)
+@pytest.mark.parametrize("seeds", ["0-19", "20-99 --short"])
 def test_ledger_agrees_with_the_nodes(seeds):
     done = simulate(*seeds.split())
     assert done.returncode == 0, done.stdout + done.stderr
