@@ -54,6 +54,7 @@ if TYPE_CHECKING:
     from proxy.core.user import User
     from proxy.sip.sdp import SessionDescription
 
+EARLY_TIMEOUT_MS = 1_000  # a peer's ring timeout may fire early, by rounding and clock skew
 NOTHING = b""
 TRYING_TIMER = 0
 TIMEOUT_TIMER = 0  # timer IDs of an `Outcome`
@@ -776,7 +777,7 @@ def _was_cancelled_elsewhere(fork: Fork) -> bool:
         branch.status == 487
         and branch.client is not None
         and not branch.is_abandoned
-        and not 0 < branch.deadline_ms <= fork.worker.wall_ms
+        and not 0 < branch.deadline_ms <= fork.worker.wall_ms + EARLY_TIMEOUT_MS
         for branch in fork.branches
     )
 

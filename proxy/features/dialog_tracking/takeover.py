@@ -26,6 +26,7 @@ from proxy.core.request import ServerRequest
 from proxy.dialog.bridge import read_bridge, read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
+    AT_CREATED,
     AT_DUE,
     AT_FLAGS,
     AT_STATE,
@@ -33,8 +34,9 @@ from proxy.dialog.layout import (
     SHARING_TAG,
     SOCKET,
 )
+from proxy.dialog.observations import apply_observation, is_observation, read_observation
 from proxy.dialog.record import dialog_key, read_dialog_string
-from proxy.dialog.states import DialogState
+from proxy.dialog.states import DialogEvent, DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.replay import MIN_TIMEOUT_S, CallReplay
 from proxy.features.dialog_tracking.setup_state import (
@@ -44,7 +46,7 @@ from proxy.features.dialog_tracking.setup_state import (
 )
 from proxy.shm.cluster_page import PEERS_CUT_OFF, PEERS_IN_SYNC, SharedClusterState
 from proxy.shm.in_parts import iter_batches
-from proxy.shm.words import get_u32
+from proxy.shm.words import get_u32, get_u64
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
@@ -56,6 +58,7 @@ MAX_OVERDUE_MS: Final = 32_000  # this long after its ring timeout, a caller has
 MAX_TAKEOVERS: Final = 8  # of a call that makes no progress; its replay may be what crashes workers
 LONG_OUTAGE_S: Final = 2.0  # cut off for this long, a node may have missed the end of its own calls
 MAX_HEAL_WAIT_S: Final = 5.0  # then it waits this long for its peer before it resumes them
+PEER_STATE_DELAY_MS: Final = 1_000  # a call that began this recently is what has ended the outage
 RESCAN_AFTER_S: Final = 1.3  # the former owner's last records may arrive after the tag has moved
 
 
@@ -196,6 +199,7 @@ class CallTakeover:
         self.rescan_at = inf
         self.cut_off_since = inf
         self.own_calls_wait_until = 0.0
+        self.outage_ended_ms = 0
         self.calls.takeover, self.calls.process = self, process
 
     # -- losing calls -----------------------------------------------------------------------------
@@ -207,6 +211,7 @@ class CallTakeover:
             return False  # anycast nodes share a call by who receives its responses
         if self.watcher is not None:
             self.watcher.poll()
+        self._follow_peer_state()
         if fork.final_status or self.calls.is_finished_elsewhere(fork):
             return True
         state = load_setup_state(self.store.read_record(dialog.key)[0] or dialog.encoded_record)
@@ -216,6 +221,8 @@ class CallTakeover:
         if not is_dropped and self._may_miss_responses() and self._resumable_state(dialog):
             is_ringing = fork.server.datagram.startswith(b"SIP/2.0 18")
             is_dropped = not (is_ringing and dialog.key in self.probed_keys)
+        if not is_dropped and self._is_healing() and self._resumable_state(dialog):
+            is_dropped = get_u64(dialog.encoded_record, AT_CREATED) < self.outage_ended_ms
         if is_dropped and (state.owner == self.owner or state.owner[0] != rules.node):
             self.dropped_keys.add(dialog.key)
         return is_dropped
@@ -228,18 +235,9 @@ class CallTakeover:
 
     def tick(self) -> None:
         """Resume the calls that could not be resumed before; call this several times a second."""
-        before, self.peer_state = self.peer_state, self.store.peer_state()
+        self._follow_peer_state()
         now = self.worker.now
-        has_caught_up = self.peer_state == PEERS_IN_SYNC and before != PEERS_IN_SYNC
-        if self.peer_state == PEERS_CUT_OFF:
-            self.cut_off_since = min(self.cut_off_since, now)
-        elif self.cut_off_since < inf:
-            if now - self.cut_off_since >= LONG_OUTAGE_S:
-                self.own_calls_wait_until = now + MAX_HEAL_WAIT_S
-            self.cut_off_since = inf
-        if has_caught_up:
-            self.own_calls_wait_until = min(self.own_calls_wait_until, now + RESCAN_AFTER_S)
-        if has_caught_up or now >= self.rescan_at:
+        if now >= self.rescan_at:
             self.rescan_at = inf
             self._resume_calls(self._keys_of_unanswered_calls())
         if self.probed_keys and not self._may_miss_responses():
@@ -248,6 +246,34 @@ class CallTakeover:
             self.dropped_keys -= keys
             self.probed_keys |= keys
             self._resume_calls(keys)
+
+    def _follow_peer_state(self) -> None:
+        """Note the end of an outage, and catch up with what a returned peer has seen."""
+        before, self.peer_state = self.peer_state, self.store.peer_state()
+        now = self.worker.now
+        if self.peer_state == PEERS_CUT_OFF:
+            self.cut_off_since = min(self.cut_off_since, now)
+        elif self.cut_off_since < inf:
+            if now - self.cut_off_since >= LONG_OUTAGE_S:
+                self.own_calls_wait_until = now + MAX_HEAL_WAIT_S
+                self.outage_ended_ms = self.worker.wall_ms - PEER_STATE_DELAY_MS
+            self.cut_off_since = inf
+        if self.peer_state == PEERS_IN_SYNC and before != PEERS_IN_SYNC:
+            self._apply_peer_observations()
+            self.own_calls_wait_until, self.rescan_at = 0.0, now
+
+    def _apply_peer_observations(self) -> None:
+        """Apply the stored ACKs and failures of this worker's calls, before any timeout can fire.
+
+        The timekeeper applies and removes all observations, but only some seconds later.
+        """
+        batches = iter_batches(self.store.table.scan, SCAN_BATCH_ROWS)
+        for row in [row for rows in batches for row in rows if is_observation(row[1])]:
+            seen = read_observation(*row)
+            if seen is None or seen.event == DialogEvent.BYE:
+                continue
+            if self.handles_call(hash_call_id(seen.call_id)):
+                apply_observation(self.store, seen)
 
     def resume_orphaned_calls(self) -> None:
         """Take over the calls in setup that this node is responsible for and no worker has."""

@@ -7,9 +7,10 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.observations import Observation, apply_or_keep
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
-from proxy.dialog.states import EndReason
+from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.features.auth.authentication import Authentication
 from proxy.features.dialog_tracking.setup_state import (
     SetupState,
@@ -400,8 +401,43 @@ def test_node_waits_for_its_peer_after_a_long_outage(node: Node) -> None:
     node.cluster.set_peer_state(PEERS_AWAITED)
     assert node.tick() + node.advance(3) + node.tick() == []
     node.cluster.set_peer_state(PEERS_IN_SYNC)
-    assert node.tick() + node.advance(1.4) == []
     assert summary(node.tick()) == [f"INVITE {BOB}"]
+
+
+def cut_off_until_ring_timeout(node: Node) -> Sent:
+    """Isolate the node while a phone rings; return the 180, with the call resumed at the heal."""
+    (ringing,) = responses(node.answer(node.dial("bob"), 180))
+    node.cluster.set_peer_state(PEERS_CUT_OFF)
+    for _ in range(25):
+        node.advance(1)
+        node.tick()
+    node.set_active(False, True)
+    return ringing
+
+
+def test_call_resumed_by_the_returning_tag_does_not_time_out_before_the_sync(node: Node) -> None:
+    cut_off_until_ring_timeout(node)
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    assert summary(node.advance(2) + node.tick()) == []
+
+
+def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node: Node) -> None:
+    ringing, store = cut_off_until_ring_timeout(node).message, node.takeover.store
+    record, did = node.dialog.encoded_record, node.dialog.did
+    store.remove_record(node.key, node.dialog.stamp)
+    parties = ringing.call_id, ringing.from_tag, ringing.to_tag, True, did
+    apply_or_keep(store, Observation(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0))
+    store.commit_record(node.key, 0, record)
+    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    assert summary(node.advance(2) + node.tick() + node.advance(2)) == []
+    assert node.record.state == DialogState.CONFIRMED
+
+
+def test_487_from_the_peers_slightly_earlier_timeout_leads_to_voicemail(node: Node) -> None:
+    invite = node.ring("bob")
+    node.crash()
+    node.advance(19.6)
+    assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", f"INVITE {VOICEMAIL}"]
 
 
 def test_bye_of_an_unreplicated_call_has_a_cseq_above_the_carriers(node: Node) -> None:
