@@ -20,6 +20,7 @@ from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC
 # A peer confirms that its changes have reached every node. With another node down it cannot, and
 # its backlog is assumed to have arrived after this time.
 MAX_CATCH_UP_MS: Final = 10_000
+LATE_HEARTBEATS: Final = 2.5  # intervals; the virtual IP may move before the peer counts as down
 CLOCK_SAMPLES: Final = 3  # consecutive heartbeats that must show the same difference
 CLOCK_JITTER_MS: Final = 50
 MIN_CLOCK_DIFFERENCE_MS: Final = 250
@@ -48,6 +49,16 @@ class PeerWatch:
         """True if this node has all changes of all peers, as `update` has last confirmed."""
         links = self.cluster.links.values()
         return len(links) > 0 and all(map(self._is_caught_up, links))
+
+    def is_heartbeat_late(self, now: int) -> bool:
+        """Return True if a peer that still counts as up has missed its last heartbeats."""
+        cluster = self.cluster
+        due = now - LATE_HEARTBEATS * cluster.settings.timers.heartbeat_ms
+        return self.wait_ms > 0 and any(
+            link.next_hop == link.peer
+            and NEVER < cluster.membership.peers[link.peer].last_seen_at < due
+            for link in cluster.links.values()
+        )
 
     def update(self, now: int, sip_messages: int) -> int:
         """Return `PEERS_IN_SYNC`, `PEERS_AWAITED` or `PEERS_CUT_OFF`; call this every second.

@@ -50,6 +50,7 @@ _EPOCH = _ACTIVE - 1
 PEERS_IN_SYNC = 0  # this node knows what its peers know about calls, or has given up waiting
 PEERS_AWAITED = 1  # a peer is unreachable or has just returned, and may know more
 PEERS_CUT_OFF = 2  # a peer is unreachable, and no SIP message has arrived since
+PEERS_LATE = 3  # a peer has missed heartbeats, but does not count as unreachable yet
 
 
 class SharedClusterState:
@@ -206,7 +207,7 @@ class SharedClusterState:
         self.arena.put_u64(at, word)
 
     def peer_state(self) -> int:
-        """Return `PEERS_IN_SYNC`, `PEERS_AWAITED` or `PEERS_CUT_OFF`."""
+        """Return `PEERS_IN_SYNC`, `PEERS_LATE`, `PEERS_AWAITED` or `PEERS_CUT_OFF`."""
         state: int = self.arena.u64(_PEER_STATE)
         return state
 

@@ -9,7 +9,7 @@ from proxy.cluster.peer_watch import PeerWatch
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.peer_sync import PeerSyncMarks
 from proxy.limits.counters import RCV_REPLIES, RCV_REQUESTS
-from proxy.shm.cluster_page import PEERS_IN_SYNC
+from proxy.shm.cluster_page import PEERS_IN_SYNC, PEERS_LATE
 from proxy.shm.table_ids import DIALOGS
 from proxy.versions.hlc import version_milliseconds
 from workers.clusterer.dialog_adapter import DialogAdapter
@@ -17,6 +17,7 @@ from workers.clusterer.store import ReplicatedTableStore
 from workers.clusterer.topology import ClusterTopology
 
 UPDATE_INTERVAL_MS: Final = 500
+HEARTBEAT_CHECK_MS: Final = 50
 
 
 class DialogPeerPublisher:
@@ -25,7 +26,7 @@ class DialogPeerPublisher:
     def __init__(self, topology: ClusterTopology) -> None:
         self._child = topology.child
         self._watches: list[PeerWatch] = []
-        self._update_at = 0
+        self._update_at = self._check_at = 0
         topology.listeners.append(self._watch_cluster)
 
     def _watch_cluster(self, cluster: Cluster) -> None:
@@ -35,22 +36,30 @@ class DialogPeerPublisher:
             wait_ms = self._child.config.cluster.peer_wait_seconds * 1_000
             self._watches.append(PeerWatch(cluster, wait_ms))
             adapter.complete_before_ms = self._complete_before_ms
-            self._update_at = 0
+            self._update_at = self._check_at = 0
 
     def tick(self, now: int, wall: int) -> None:
-        """Publish the peers' state and align the steady clock, at most twice a second."""
+        """Publish the peers' state and align the steady clock, twice a second.
+
+        A late heartbeat is published at once.
+        """
         tables = self._child.tables
-        if now < self._update_at or not self._watches:
+        if now < self._check_at or not self._watches:
             return
+        self._check_at = now + HEARTBEAT_CHECK_MS
         assert tables.cluster is not None
+        before = tables.cluster.peer_state()
+        is_late = any(watch.is_heartbeat_late(now) for watch in self._watches)
+        if now < self._update_at and not (is_late and before == PEERS_IN_SYNC):
+            return
         assert tables.dialogs is not None
         self._update_at = now + UPDATE_INTERVAL_MS
         messages = sum(map(tables.slots.counter_total, (RCV_REQUESTS, RCV_REPLIES)))
         state = max(watch.update(now, messages) for watch in self._watches)
-        if (state == PEERS_IN_SYNC) != (tables.cluster.peer_state() == PEERS_IN_SYNC):
+        if (state == PEERS_IN_SYNC) != (before in (PEERS_IN_SYNC, PEERS_LATE)):
             is_over = state == PEERS_IN_SYNC
             self._child.log.info("wait for peers over" if is_over else "waiting for peers")
-        tables.cluster.set_peer_state(state)
+        tables.cluster.set_peer_state(PEERS_LATE if is_late and state == PEERS_IN_SYNC else state)
         if all(watch.has_everything for watch in self._watches):
             before = min(self._replicated_until_ms(watch.cluster, wall) for watch in self._watches)
             PeerSyncMarks(tables.dialogs).on_synced(wall, before, self._peers_hash)

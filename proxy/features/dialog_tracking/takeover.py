@@ -44,7 +44,7 @@ from proxy.features.dialog_tracking.setup_state import (
     claim_setup_state,
     load_setup_state,
 )
-from proxy.shm.cluster_page import PEERS_CUT_OFF, PEERS_IN_SYNC, SharedClusterState
+from proxy.shm.cluster_page import PEERS_CUT_OFF, PEERS_IN_SYNC, PEERS_LATE, SharedClusterState
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.words import get_u32, get_u64
 from proxy.sip.address import Address
@@ -249,7 +249,9 @@ class CallTakeover:
 
     def _follow_peer_state(self) -> None:
         """Note the end of an outage, and catch up with what a returned peer has seen."""
-        before, self.peer_state = self.peer_state, self.store.peer_state()
+        before, state = self.peer_state, self.store.peer_state()
+        # A late heartbeat is no outage, and must not cost a scan of the table.
+        self.peer_state = PEERS_IN_SYNC if state == PEERS_LATE else state
         now = self.worker.now
         if self.peer_state == PEERS_CUT_OFF:
             self.cut_off_since = min(self.cut_off_since, now)
@@ -332,7 +334,7 @@ class CallTakeover:
         """Return False for an earlier worker of this node, and for a node that is unreachable."""
         if owner[0] == self.owner[0]:
             return owner == self.owner
-        return self.store.peer_state() == PEERS_IN_SYNC
+        return self.store.peer_state() in (PEERS_IN_SYNC, PEERS_LATE)
 
     def _resume_transfer(self, target_call: Dialog) -> bool:
         """Resume the transfer that has placed a call; False if it is running or needs no replay.

@@ -48,6 +48,16 @@ def test_node_with_traffic_gives_up_waiting(pair):
     assert not pair.watch.has_everything
 
 
+def test_heartbeat_is_late_before_the_peer_counts_as_down(pair):
+    """The virtual IP may move that soon."""
+    pair.cut()
+    pair.run(700)
+    assert pair.watch.update(pair.now, 0) == PEERS_IN_SYNC
+    assert pair.watch.is_heartbeat_late(pair.now)
+    pair.keep = deliver_all
+    assert (pair.after(1), pair.watch.is_heartbeat_late(pair.now)) == (PEERS_IN_SYNC, False)
+
+
 def test_node_without_traffic_waits_until_some_arrives(pair):
     pair.cut()
     assert pair.after(2 * WAIT_S) == PEERS_CUT_OFF
