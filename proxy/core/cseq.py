@@ -3,19 +3,35 @@
 from __future__ import annotations
 
 from proxy.core.relay import Relay
+from proxy.sip.digest_client import MAX_CHALLENGES
 from proxy.sip.header_ids import CSEQ
 from proxy.sip.message import Message, parse
+
+# A Record-Route parameter; route.py collects those that start with "calle". It needs no signature,
+# because it lets a caller do no more than choose its own CSeq.
+CSEQ_SHIFT_PARAM = b";callee-cseq="
+MAX_CSEQ_SHIFT = MAX_CHALLENGES  # each challenge of a gateway adds 1
 
 
 def increase_cseq(relay: Relay, by: int) -> None:
     """Increase the CSeq of a forwarded request by `by`, e.g. to resend it with credentials.
 
-    0 undoes the increase; responses with the higher CSeq are still translated back.
+    0 undoes the increase; responses with the higher CSeq are still translated back. The INVITE of a
+    tracked call carries the increase in its Record-Route, for a node that lacks the dialog record.
     """
     message = relay.message
     relay.original_cseq = message.cseq
     value = b"%d %b" % (message.cseq + by, message.method.encode())
     relay.header_changes().set_line_value(message.first_header_index(CSEQ), value)
+    if relay.invite and relay.dialog is not None and not message.to_tag:
+        relay.party_tokens = b"%b%d" % (CSEQ_SHIFT_PARAM, by) if by > 0 else b""
+
+
+def read_cseq_shift(route: bytes) -> int:
+    """Return the CSeq increase that our Route entry carries, or 0 if it has no valid one."""
+    digits = route.partition(CSEQ_SHIFT_PARAM)[2].partition(b";")[0]
+    shift = int(digits) if len(digits) == 1 and digits.isdigit() else 0
+    return shift if shift <= MAX_CSEQ_SHIFT else 0
 
 
 def outgoing_cseq(relay: Relay) -> int:

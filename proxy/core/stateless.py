@@ -14,6 +14,7 @@ import cython
 
 from proxy.constants import OWN_TAG_BYTES
 from proxy.core.context import WorkerContext
+from proxy.core.cseq import MAX_CSEQ_SHIFT, response_with_cseq
 from proxy.core.hooks import get_topology_filter
 from proxy.core.next_hop.flows import filter_reachable_targets, response_destination
 from proxy.core.next_hop.locate import NextHopResult
@@ -73,7 +74,8 @@ def handle_unmatched_response(
     pings = worker.nat_pings if message.via_count == 1 else None
     if pings is not None and pings.on_response(message.branch, worker.wall_ms):
         return
-    if message.via_count == 1:
+    is_hidden = message.via_count == 1
+    if is_hidden:
         message = get_topology_filter(worker).restore_response(message)
     vias = message.values(VIA)
     top = message.via
@@ -86,6 +88,10 @@ def handle_unmatched_response(
         address, origin = response_destination(top, below)
         if calls is not None:
             message = calls.restore_response(message)
+            # With topology hiding, the ACK for a 2xx could not be routed without the record.
+            is_usable = message.status >= 300 or not is_hidden
+            if is_usable and message.cseq_method == "INVITE" and calls.may_miss_calls():
+                message = _with_signed_cseq(worker, message, below.branch, origin)
         if address is not None and worker.signer.verify_via_branch(
             message.branch, below.branch, origin, message
         ):
@@ -102,6 +108,20 @@ def handle_unmatched_response(
     elif len(vias) == 1 and calls is not None and calls.on_unmatched_response(message):
         return
     worker.counters.add(DROP_REPLIES, 1)
+
+
+def _with_signed_cseq(
+    worker: WorkerContext, response: Message, next_branch: bytes, origin: bytes
+) -> Message:
+    """Undo a CSeq increase after trunk authentication that only an unreachable peer has recorded.
+
+    The signature of our Via branch covers the caller's CSeq, so it tells which number is right.
+    """
+    for shift in range(min(MAX_CSEQ_SHIFT, response.cseq) + 1):
+        restored = response_with_cseq(response, response.cseq - shift) if shift else response
+        if worker.signer.verify_via_branch(response.branch, next_branch, origin, restored):
+            return restored
+    return response
 
 
 def _forward_stateless_response(

@@ -17,14 +17,16 @@ def placeholder_dialog(
     callee: bytes,
     from_caller: bool = True,
     did: bytes = b"",
+    cseq_shift: int = 0,
 ) -> Dialog:
     """Return a stand-in `Dialog` for a call whose record has not yet been replicated to this node.
 
     An ACK or BYE that is reported to it becomes an observation, and other changes are ignored.
     Without a dialog ID, the caller's and the callee's tags may be given in either order.
+    `cseq_shift` is added to the CSeq of the caller's requests.
     """
     key = dialog_key(call_id, caller)
-    ringing = Leg(callee, state=DialogState.EARLY)
+    ringing = Leg(callee, state=DialogState.EARLY, generated_cseq=cseq_shift)
     payload = encode(DialogRecord(key, state=DialogState.EARLY, callees=[ringing]))
     call = make_dialog(store, key, payload, UNREPLICATED_STAMP)
     call.did, call.callee_leg_offset, call.from_caller = did, HEADER_BYTES, from_caller

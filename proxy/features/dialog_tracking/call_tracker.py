@@ -81,7 +81,11 @@ from proxy.features.dialog_tracking.setup_state import (
     restore_relay_state,
     store_setup_state,
 )
-from proxy.features.dialog_tracking.unreplicated import recover_unreplicated_dialog
+from proxy.features.dialog_tracking.unreplicated import (
+    read_cseq_shift_of_response,
+    recover_unreplicated_dialog,
+    shift_cseq_without_record,
+)
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.topology_hiding.glare import reply_locally_if_needed
 from proxy.registrar.lookup import Target
@@ -153,7 +157,11 @@ class CallTracker(DialogObserver):
         """Track a request before it is forwarded; return 0, or a status to reject it with."""
         if len(relay.message.to_tag) > 0:
             dialog = self.find_dialog(relay)
-            return 0 if dialog is None else self.on_in_dialog_request(relay, dialog)
+            if dialog is not None:
+                return self.on_in_dialog_request(relay, dialog)
+            if relay.did:
+                shift_cseq_without_record(self.tracker, relay)
+            return 0
         if not relay.invite or not relay.record_route:
             return 0
         rules = self.tracker.store.rules
@@ -560,8 +568,10 @@ class CallTracker(DialogObserver):
         else:
             discard_setup_state(dialog)
             dialog.on_answer(response, socket, destination, NOTHING, reached, flags)
-        if stored is not None and stored.cseq > response.cseq:
-            record_initial_cseq_shift(dialog, response.to_tag, response.cseq, stored.cseq)
+        cseq = response.cseq
+        sent = cseq + read_cseq_shift_of_response(response) if stored is None else stored.cseq
+        if sent > cseq:
+            record_initial_cseq_shift(dialog, response.to_tag, cseq, sent)
 
     def _record_route(self, dialog: Dialog, branch: StoredBranch, source: Address) -> int:
         """Store the CDR fields of a branch that another worker sent; return its leg's flags."""

@@ -10,18 +10,21 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING
 
+from proxy.core.cseq import MAX_CSEQ_SHIFT, read_cseq_shift
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.record import dialog_key
 from proxy.dialog.states import DialogState
 from proxy.dialog.unreplicated import placeholder_dialog
-from proxy.features.dialog_tracking.cseq import record_initial_cseq_shift
+from proxy.features.dialog_tracking.cseq import record_initial_cseq_shift, shift_request_cseq
 from proxy.features.dialog_tracking.setup_state import load_setup_state
-from proxy.limits.bounds import MAX_DIALOG_LEGS
+from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
+from proxy.sip.header_ids import RECORD_ROUTE
 
 if TYPE_CHECKING:
     from proxy.core.relay import Relay
     from proxy.dialog.dialog import Dialog
     from proxy.dialog.tracker import DialogTracker
+    from proxy.sip.message import Message
 
 
 def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog | None:
@@ -41,17 +44,30 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
             if call is not None and call.did == did and call.is_live:
                 seen = _callee_leg_from_request(relay, callee, caller == message.from_tag)
                 call.edit_record(partial(_add_callee_leg, seen=seen))
-                _restore_cseq_shift(call, callee)
+                _restore_cseq_shift(call, callee, read_cseq_shift(relay.tokens))
                 return tracker.match_dialog(message, did)
     return _placeholder_for_relay(tracker, relay) if tracker.store.rules.replicated else None
 
 
-def _restore_cseq_shift(dialog: Dialog, tag: bytes) -> None:
-    """Give a new leg the CSeq shift of the call's only open branch, if that has one."""
+def shift_cseq_without_record(tracker: DialogTracker, relay: Relay) -> None:
+    """Apply the CSeq shift in the Route to a request whose dialog record is missing."""
+    if read_cseq_shift(relay.tokens):
+        shift_request_cseq(relay, _placeholder_for_relay(tracker, relay))
+
+
+def read_cseq_shift_of_response(response: Message) -> int:
+    """Return the CSeq shift in a response's Record-Route, or 0 if it has none."""
+    return max(map(read_cseq_shift, response.values(RECORD_ROUTE)), default=0)
+
+
+def _restore_cseq_shift(dialog: Dialog, tag: bytes, shift: int) -> None:
+    """Give a new leg the CSeq shift from its Route, or else that of the call's only open branch."""
     state = load_setup_state(dialog.encoded_record)
     sent = [each.cseq for each in state.branches if not each.failure_status] if state else []
     received = dialog.record().invite_cseq
-    if len(sent) == 1 and sent[0] > received:
+    if shift:
+        record_initial_cseq_shift(dialog, tag, received, received + shift)
+    elif len(sent) == 1 and sent[0] > received:
         record_initial_cseq_shift(dialog, tag, received, sent[0])
 
 
@@ -60,8 +76,9 @@ def _placeholder_for_relay(tracker: DialogTracker, relay: Relay) -> Dialog:
     message = relay.message
     tags = message.from_tag, message.to_tag
     caller, callee = tags if relay.from_caller else tags[::-1]
+    shift = read_cseq_shift(relay.tokens) if message.cseq < MAX_CSEQ - MAX_CSEQ_SHIFT else 0
     return placeholder_dialog(
-        tracker.store, message.call_id, caller, callee, relay.from_caller, relay.did
+        tracker.store, message.call_id, caller, callee, relay.from_caller, relay.did, shift
     )
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from proxy.core.cseq import read_cseq_shift
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.observations import Observation, apply_or_keep
 from proxy.dialog.record import dialog_key
@@ -446,7 +447,7 @@ def test_bye_of_an_unreplicated_call_has_a_cseq_above_the_carriers(node: Node) -
     node.takeover.store.remove_record(node.key, node.dialog.stamp)
     node.cluster.set_peer_state(PEERS_AWAITED)
     (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
-    assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 1_000
+    assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 1_001
 
 
 @pytest.mark.parametrize(("state", "expected"), [(PEERS_AWAITED, []), (PEERS_IN_SYNC, ["481"])])
@@ -456,3 +457,37 @@ def test_unknown_cancel_gets_no_481_while_a_peer_may_know_it(node: Node, state, 
     node.takeover.store.remove_record(node.key, node.dialog.stamp)
     node.cluster.set_peer_state(state)
     assert summary(node.hang_up()) == expected
+
+
+# -- A call that only the peer knows --------------------------------------------------------------
+
+
+def answer_through_peer(node: Node, contact: str = "") -> tuple[Sent, Sent, bytes]:
+    """Answer a call at an authenticating carrier; return its INVITE, 200 and removed record."""
+    (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
+    headers = {"Contact": contact or f"<sip:{NORTH}>"}
+    (answer,) = responses(node.answer(invite, 200, headers=headers))
+    record = node.dialog.encoded_record
+    node.takeover.store.remove_record(node.key, node.dialog.stamp)
+    node.crash()
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    return invite, answer, record
+
+
+def test_route_gives_an_unreplicated_call_the_carriers_cseq(node: Node) -> None:
+    invite, answer, _ = answer_through_peer(node)
+    assert [each.message.cseq for each in node.answer(invite, 200)] == [answer.message.cseq]
+    assert [each.message.cseq for each in node.follow_up(answer, "ACK")] == [invite.message.cseq]
+    (hold,) = requests(node.follow_up(answer, "INVITE"))
+    assert responses(node.answer(hold, 200))[0].message.cseq == hold.message.cseq - 1
+
+
+def test_next_gateway_gets_no_cseq_shift(node: Node) -> None:
+    (north,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
+    (south,) = requests(node.answer(north, 503))
+    assert [read_cseq_shift(each.data) for each in (north, south)] == [1, 0]
+
+
+@pytest.mark.parametrize("value", [b"", b"-1", b"x", b"4294967296", b"\xb2"])
+def test_invalid_cseq_shift_is_ignored(value: bytes) -> None:
+    assert read_cseq_shift(b";callee-cseq=%b;k=0" % value) == 0
