@@ -282,6 +282,8 @@ class CallTracker(DialogObserver):
         if dialog is not None and dialog.callee_leg_offset < 0:
             dialog.extend_setup_deadline()
             store_setup_state(dialog, fork, self.process)
+            if self.tracker.store.rules.replicated and self.may_miss_calls():
+                _stop_retransmissions(fork)
 
     def is_taken_over(self, fork: BranchOwner) -> bool:
         """Return True if another worker or node now handles a fork's unanswered call."""
@@ -630,6 +632,12 @@ class CallTracker(DialogObserver):
         relay.drop_last = True  # the existing Route headers are replaced
         relay.loop_hash = -1
         return True
+
+
+def _stop_retransmissions(fork: Any) -> None:
+    """Send 100 Trying at once, because a peer without the record would route the INVITE again."""
+    if fork.user is not None and not fork.server.datagram:
+        fork.user.send_response(100, b"Trying", b"", b"")
 
 
 def _with_dialog_options(flags: int, lifetime: int, tag: bytes, record: bytes) -> bytearray | None:

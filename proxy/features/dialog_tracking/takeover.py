@@ -36,6 +36,7 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.observations import apply_observation, is_observation, read_observation
 from proxy.dialog.record import dialog_key, read_dialog_string
+from proxy.dialog.record_wait import RecordWait
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.replay import MIN_TIMEOUT_S, CallReplay
@@ -44,6 +45,7 @@ from proxy.features.dialog_tracking.setup_state import (
     claim_setup_state,
     load_setup_state,
 )
+from proxy.limits.counters import DROP_REPLIES
 from proxy.shm.cluster_page import PEERS_CUT_OFF, PEERS_IN_SYNC, PEERS_LATE, SharedClusterState
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.words import get_u32, get_u64
@@ -195,6 +197,7 @@ class CallTakeover:
         self.replays: dict[bytes, CallReplay] = {}  # those in progress, by dialog key
         self.dropped_keys: set[bytes] = set()  # calls that this node may have to resume again
         self.probed_keys: set[bytes] = set()  # calls that were resumed again as a probe
+        self.record_wait = RecordWait()
         self.peer_state = PEERS_IN_SYNC
         self.rescan_at = inf
         self.cut_off_since = inf
@@ -317,7 +320,8 @@ class CallTakeover:
         dialog = self.calls.tracker.get_dialog(dialog_key(message.call_id, message.from_tag))
         state = None if dialog is None else self._usable_state(dialog)
         if dialog is None or state is None or not _belongs_to_invite(message, state):
-            return False
+            is_unknown = dialog is None or state is not None
+            return is_unknown and self._leaves_failure_to_peer(message, source)
         if self.store.rules.anycast and not message.is_request and self._may_be_alive(state.owner):
             return False  # it may receive the next response
         is_left_to_transfer = False
@@ -329,6 +333,21 @@ class CallTakeover:
         if replay is not None:
             replay.hold(partial(self.core.receive, data, source, listener))
         return replay is not None or is_left_to_transfer
+
+    def _leaves_failure_to_peer(self, response: Message, source: Address) -> bool:
+        """Return True if a failure response on an unknown branch is to be dropped for now.
+
+        The unreachable peer that sent the INVITE may authenticate, fail over or call voicemail
+        instead of passing the failure on. It would do none of that after the caller's CANCEL.
+        """
+        if response.status < 300 or response.status == 487 or response.cseq_method != "INVITE":
+            return False
+        if source.transport or self.store.rules.anycast or not self.calls.may_miss_calls():
+            return False
+        if not self.record_wait.must_wait(response, self.worker.now):
+            return False
+        self.worker.counters.add(DROP_REPLIES, 1)
+        return True
 
     def _may_be_alive(self, owner: tuple[int, int]) -> bool:
         """Return False for an earlier worker of this node, and for a node that is unreachable."""

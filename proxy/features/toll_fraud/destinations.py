@@ -291,6 +291,15 @@ def is_dialog_record_missing(relay: Relay) -> bool:
     return relay.did not in (b"", TRACKED_ELSEWHERE)
 
 
+def is_dialling_protected(relay: Relay, target: Target) -> bool:
+    """Return True if a target has a number, and its next hop names a gateway or trusted host."""
+    worker, hop = relay.worker, relay.next_hop(target).raw
+    address = address_in_uri(hop)
+    if address is None:
+        return _names_gateway(worker, hop) and _dials(target.uri, b"", b"")
+    return is_protected_address(worker, address) and _dials(target.uri, b"", b"")
+
+
 def _party_may_reach(worker: WorkerContext, seen_at: bytes, address: Address, method: str) -> bool:
     """Return True if a request for one party of a tracked call may go to a gateway or trusted host.
 

@@ -11,6 +11,7 @@ from proxy.sip.message cimport Message
 
 cdef class TollFraudGuard(Feature):
     cdef ProtectedAddresses protected
+    cdef object record_wait
     cpdef object on_in_dialog_request(self, Relay relay, object policy)
     @cython.locals(received=ServerRequest)
     cpdef before_relay(self, object request, list targets)

@@ -12,6 +12,7 @@ from typing import Any
 from proxy.core.hooks import Feature, Handler
 from proxy.core.relay import Relay
 from proxy.core.request import ServerRequest
+from proxy.dialog.record_wait import RecordWait
 from proxy.features.toll_fraud.destinations import (
     denial_status,
     is_destination_allowed,
@@ -20,6 +21,7 @@ from proxy.features.toll_fraud.destinations import (
 )
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.toll_fraud.refer import identify_refer_sender, reject_refer_if_unauthorized
+from proxy.features.toll_fraud.unreplicated import drop_until_retransmitted, needs_record_from_peer
 from proxy.registrar.layout import UNROUTED
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
@@ -35,9 +37,13 @@ class TollFraudGuard(Feature):
 
     def __init__(self, protected: ProtectedAddresses) -> None:
         self.protected = protected
+        self.record_wait = RecordWait()
 
     def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
-        """Identify the sender of a REFER before the policy runs."""
+        """Identify the sender of a REFER, and drop a re-INVITE that must wait for its record."""
+        lacks_record = relay.invite and needs_record_from_peer(relay)
+        if lacks_record and self.record_wait.must_wait(relay.message, relay.worker.now):
+            return drop_until_retransmitted
         return partial(identify_refer_sender, policy) if _is_refer(relay.message) else policy
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:

@@ -491,3 +491,57 @@ def test_next_gateway_gets_no_cseq_shift(node: Node) -> None:
 @pytest.mark.parametrize("value", [b"", b"-1", b"x", b"4294967296", b"\xb2"])
 def test_invalid_cseq_shift_is_ignored(value: bytes) -> None:
     assert read_cseq_shift(b";callee-cseq=%b;k=0" % value) == 0
+
+
+def test_hold_waits_for_the_record_instead_of_getting_403(node: Node) -> None:
+    _, answer, record = answer_through_peer(node, f"<sip:+4930@{NORTH}>")
+    assert node.follow_up(answer, "INVITE") + node.advance(7.5) == []
+    node.takeover.store.commit_record(node.key, 0, record)
+    assert summary(node.follow_up(answer, "INVITE")) == [f"INVITE {NORTH}"]
+
+
+@pytest.mark.parametrize(("state", "early"), [(PEERS_AWAITED, []), (PEERS_IN_SYNC, ["403"])])
+def test_hold_is_denied_if_the_record_does_not_arrive(node: Node, state, early) -> None:
+    _, answer, _ = answer_through_peer(node, f"<sip:+4930@{NORTH}>")
+    node.cluster.set_peer_state(state)
+    serial = node._serial
+    assert summary(node.follow_up(answer, "INVITE")) == early
+    node.advance(7.5)
+    node._serial = serial  # the same branch and CSeq: a retransmission
+    assert summary(node.follow_up(answer, "INVITE")) == ["403"]
+
+
+def forget_call(node: Node) -> bytes:
+    """Make the node one that has never seen the call in setup; return the call's record."""
+    record = node.dialog.encoded_record
+    node.takeover.store.remove_record(node.key, node.dialog.stamp)
+    node.crash()
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    return record
+
+
+def test_busy_phone_leads_to_voicemail_once_the_record_arrives(node: Node) -> None:
+    invite = node.ring("bob")
+    record = forget_call(node)
+    assert node.answer(invite, 486) == []
+    node.takeover.store.commit_record(node.key, 0, record)
+    assert summary(node.answer(invite, 486) + node.advance(0))[-1] == f"INVITE {VOICEMAIL}"
+
+
+@pytest.mark.parametrize(("status", "wait_s"), [(486, 7.5), (487, 0)])
+def test_carriers_failure_reaches_the_caller_without_the_record(node: Node, status, wait_s) -> None:
+    first = node.dial("+4930")
+    (invite,) = requests(node.answer(first, 407, headers=challenge()))
+    forget_call(node)
+    if wait_s:
+        assert node.answer(invite, status) + node.advance(wait_s) == []
+    failure = responses(node.answer(invite, status))[0].message
+    assert (failure.status, failure.cseq) == (status, first.message.cseq)
+
+
+@pytest.mark.parametrize(("state", "statuses"), [(PEERS_AWAITED, [100]), (PEERS_IN_SYNC, [])])
+def test_invite_that_the_peer_may_not_learn_of_gets_100_at_once(node: Node, state, statuses):
+    node.world.worker.trying_after = 0.2
+    node.cluster.set_peer_state(state)
+    sent = node.request("INVITE", "sip:bob@example.com")
+    assert [each.message.status for each in sent if not each.message.is_request] == statuses

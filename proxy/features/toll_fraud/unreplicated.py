@@ -1,0 +1,40 @@
+"""Re-INVITEs to a gateway for a call whose dialog record has not been replicated to this node.
+
+Without the record, a Request-URI with a number cannot be told from an attempt to dial, and is
+denied (destinations.py). Such a request therefore first waits for the record (record_wait.py).
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from proxy.core.relay import Relay
+from proxy.core.targets import target_for_request_uri
+from proxy.dialog.record import dialog_key
+from proxy.errors import BadMessage
+from proxy.features.toll_fraud.destinations import is_dialling_protected, is_dialog_record_missing
+from proxy.limits.counters import DROP_REQUESTS
+from proxy.shm.cluster_page import PEERS_IN_SYNC
+
+
+def needs_record_from_peer(relay: Relay) -> bool:
+    """Return True if a re-INVITE over UDP would be denied for lack of a record that a peer has."""
+    message, tracker = relay.message, relay.worker.dialogs
+    if tracker is None or tracker.store.peer_state() == PEERS_IN_SYNC or relay.source.transport:
+        return False
+    if not is_dialog_record_missing(relay) or tracker.match_dialog(message, relay.did) is not None:
+        return False
+    caller_tag = message.from_tag if relay.from_caller else message.to_tag
+    known = tracker.get_dialog(dialog_key(message.call_id, caller_tag))
+    if known is not None and known.did == relay.did and not known.is_live:
+        return False
+    try:
+        return is_dialling_protected(relay, target_for_request_uri(relay))
+    except BadMessage:  # forwarding rejects it
+        return False
+
+
+async def drop_until_retransmitted(request: Any) -> None:
+    """Drop a request in place of the policy, and count it."""
+    request.worker.counters.add(DROP_REQUESTS, 1)
+    request.drop()
