@@ -6,7 +6,7 @@ import inspect
 import re
 from collections.abc import Iterator
 
-from workers.cli.command_line import COMMANDS, CONFIG, Subcommand, SubcommandArgument
+from workers.cli.command_line import COMMANDS, CONFIG_ARGUMENT, Subcommand, SubcommandArgument
 from workers.cli.quick_commands import DEFAULT_CONFIG_FILES
 
 HEAD = r""".\" Generated from the source by docs/generate.py. Do not edit.
@@ -49,7 +49,7 @@ def render_man_page() -> str:
         lines += _command(command)
     local, system = DEFAULT_CONFIG_FILES
     about = f"The configuration file. The default is {local} if it exists, otherwise {system}."
-    lines += [".SH OPTIONS", ".TP", _label(CONFIG), _escape(about), TAIL]
+    lines += [".SH OPTIONS", ".TP", _label(CONFIG_ARGUMENT), _escape(about), TAIL]
     return "\n".join(lines) + "\n"
 
 
@@ -60,7 +60,7 @@ def _command(command: Subcommand) -> Iterator[str]:
     paragraphs = (inspect.getdoc(command.handler) or "").split("\n\n")
     yield "\n.PP\n".join(map(_escape, paragraphs))
     for argument in command.arguments:
-        if argument is not CONFIG:
+        if argument is not CONFIG_ARGUMENT:
             options = argument.argparse_options
             yield from (".TP", _label(argument), _escape(options["help"] % options))
 

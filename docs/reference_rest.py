@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from reference_markdown import code_list, page, paragraph, table
 
-from workers.control.api.openapi import ERRORS, Json, build_document
+from workers.control.api.openapi import ERROR_DESCRIPTIONS, Json, build_document
 from workers.provisioning.resources import RESOURCES
 
 INTRODUCTION = """\
@@ -35,7 +35,9 @@ def render_rest_api() -> str:
                 blocks.append(f"### `{method.upper()} {path}`")
                 blocks += _operation(operation, item.get("parameters", []))
     blocks += ["## Error responses", "The body of an error response is a [Problem](#problem)."]
-    blocks.append(table(("Status", "Meaning"), ((str(c), text) for c, text in ERRORS.items())))
+    blocks.append(
+        table(("Status", "Meaning"), ((str(c), text) for c, text in ERROR_DESCRIPTIONS.items()))
+    )
     blocks.append("## Schemas")
     for name, schema in sorted(document["components"]["schemas"].items()):
         blocks += _schema(name, schema)
@@ -53,7 +55,7 @@ def _operation(operation: Json, path_parameters: list[Json]) -> Iterator[str]:
     facts = []
     if "requestBody" in operation:
         facts.append(f"Request body: {_body(operation['requestBody'])}")
-    errors = [status for status in operation["responses"] if int(status) in ERRORS]
+    errors = [status for status in operation["responses"] if int(status) in ERROR_DESCRIPTIONS]
     for status, response in operation["responses"].items():
         if status not in errors:
             body = f" Body: {_body(response)}" if "content" in response else ""

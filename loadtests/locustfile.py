@@ -20,11 +20,16 @@ from locust import between, constant, events, task
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
 from loadtests.phones.agents import TrafficCounters
-from loadtests.phones.sip_user import EXPIRES, SipUser, on_phone_loop, parse_server_address
+from loadtests.phones.sip_user import (
+    REGISTER_EXPIRES_S,
+    SipUser,
+    on_phone_loop,
+    parse_server_address,
+)
 from loadtests.results.picture import Timeline, draw_timeline
 
-WAVE_S = 15.0
-SHORT_S = 60
+STORM_INTERVAL_S = 15.0
+STORM_EXPIRES_S = 60
 FAILOVER_TIMEOUT_S = 3.0  # response timeout before failing over to the other server
 MAX_ATTEMPTS = 4
 
@@ -57,10 +62,14 @@ class MorningStorm(SipUser):
     @task
     @on_phone_loop
     async def power_up(self) -> None:
-        await asyncio.sleep(WAVE_S - time.time() % WAVE_S + random.uniform(0, 0.2))
+        await asyncio.sleep(
+            STORM_INTERVAL_S - time.time() % STORM_INTERVAL_S + random.uniform(0, 0.2)
+        )
         await self.change_port()
         self.phone.restart()
-        await self.register("storm", SHORT_S)  # so that bindings for earlier ports expire soon
+        await self.register(
+            "storm", STORM_EXPIRES_S
+        )  # so that bindings for earlier ports expire soon
 
 
 class CallMix(SipUser):
@@ -114,7 +123,7 @@ class FailoverPair(SipUser):
         tally = TrafficCounters()
         with self.measure_operation("REGISTER", "at either of two", tally):
             for _ in range(MAX_ATTEMPTS):
-                answer = await self.phone.send_register(EXPIRES, FAILOVER_TIMEOUT_S)
+                answer = await self.phone.send_register(REGISTER_EXPIRES_S, FAILOVER_TIMEOUT_S)
                 if answer is not None and answer.status != 503:
                     break
                 self.server, self.other = self.other, self.server
@@ -124,7 +133,7 @@ class FailoverPair(SipUser):
 
 
 @events.init_command_line_parser.add_listener
-def _options(parser: object) -> None:
+def _add_command_line_options(parser: object) -> None:
     parser.add_argument("--picture", default="", help="draw rate, latency and failures here (PNG)")
     parser.add_argument("--sip-second", default="", help="FailoverPair's other server, as --host")
     parser.add_argument("--sip-domain", default="", help="of the users; else the server's host")
@@ -133,7 +142,7 @@ def _options(parser: object) -> None:
 
 
 @events.init.add_listener
-def _watch(environment: object, **_: object) -> None:
+def _record_timeline(environment: object, **_: object) -> None:
     path = getattr(environment.parsed_options, "picture", "")
     if not path:
         return

@@ -50,7 +50,9 @@ USED_ELSEWHERE = {
 }
 # fmt: on
 # Statistics that are addressed by index, and tables for the compiled modules.
-USED_BY_INDEX = re.compile(r"(SL|TM)_\dXX_\w+|REFUSALS_\w+|NAME_(SLOT|TEXT|CASE|COMPACT)")
+USED_BY_INDEX = re.compile(
+    r"(SL|TM)_\dXX_\w+|REFUSALS_\w+|NAME_(SLOT|TEXT|CASE|COMPACT_HEADER_NAMES)"
+)
 
 
 def unused() -> set[str]:

@@ -17,10 +17,10 @@ from loadtests.nodes.servers import Sipherd, wait_for
 
 TRIAL_ROUNDS: Final = 4  # a trial lasts as long as this many rounds, to include deferred work
 MAX_TRIALS: Final = 7
-STEP: Final = 1.25  # between trials, until one rate has been sustained and one has not
-RESOLUTION: Final = 1.07  # the search ends when those two rates are this close
-MAX_RETRANSMITTED: Final = 0.001  # share of calls
-CALL_S: Final = 0.1  # from ACK to BYE
+RATE_STEP_FACTOR: Final = 1.25  # between trials, until one rate has been sustained and one has not
+RATE_RESOLUTION_FACTOR: Final = 1.07  # the search ends when those two rates are this close
+MAX_RETRANSMITTED_SHARE: Final = 0.001  # share of calls
+CALL_DURATION_S: Final = 0.1  # from ACK to BYE
 MAX_HISTORY_FILL_S: Final = 600
 FULL_TABLES_GOAL: Final = 1.1  # the cost must not grow; rounds differ by about this much
 
@@ -34,8 +34,10 @@ def find_sustained_rate(deployment: Deployment, seconds: float) -> int:
     require_success(deployment, busy)
     rate, sustained, too_high = round(busy["per_second"]), 0, 0
     for _ in range(MAX_TRIALS):
-        run = deployment.run_load(TRIAL_ROUNDS * seconds, "-r", rate, "-H", CALL_S)
-        is_sustained = not count_failures(run) and run["resent"] <= MAX_RETRANSMITTED * run["done"]
+        run = deployment.run_load(TRIAL_ROUNDS * seconds, "-r", rate, "-H", CALL_DURATION_S)
+        is_sustained = (
+            not count_failures(run) and run["resent"] <= MAX_RETRANSMITTED_SHARE * run["done"]
+        )
         print(
             f"{deployment.title} at {rate} CPS: {count_failures(run)} failed, "
             f"{run['resent']} retransmissions",
@@ -44,8 +46,8 @@ def find_sustained_rate(deployment: Deployment, seconds: float) -> int:
         )
         sustained, too_high = (rate, too_high) if is_sustained else (sustained, rate)
         if not sustained or not too_high:
-            rate = round(rate * STEP if is_sustained else rate / STEP)
-        elif too_high > RESOLUTION * sustained:
+            rate = round(rate * RATE_STEP_FACTOR if is_sustained else rate / RATE_STEP_FACTOR)
+        elif too_high > RATE_RESOLUTION_FACTOR * sustained:
             rate = (sustained + too_high) // 2
         else:
             break
@@ -60,7 +62,7 @@ def measure_latency(
     For calls this is the set-up time, from the first INVITE to the 200. The rounds do not alternate
     with another server's, so that each server is slowed down by its own deferred work.
     """
-    runs = [deployment.run_load(seconds, "-r", rate, "-H", CALL_S) for _ in range(rounds)]
+    runs = [deployment.run_load(seconds, "-r", rate, "-H", CALL_DURATION_S) for _ in range(rounds)]
     for run in runs:
         require_success(deployment, run)
     prefix = "setup_" if deployment.row.mode == "call" else ""

@@ -1,4 +1,7 @@
-"""Starts sipherd, Kamailio or OpenSIPS in the set-up of a row, with the services that it needs."""
+"""Starts sipherd, Kamailio or OpenSIPS for one benchmark case, with the services that it needs.
+
+A benchmark case is a `Row` of the comparison table.
+"""
 
 from __future__ import annotations
 
@@ -35,12 +38,12 @@ from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_PREFIX, re
 from loadtests.phones.generating import run_load_generator
 from loadtests.phones.streaming import run_stream_benchmark
 from workers.storage.setup import create_tables
-from workers.timekeeper.history import BYTES_PER_PHONE
+from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
 
 DEBIAN_SCRIPT: Final = Path("/etc/kamailio/kamailio.cfg")
-DIALOGS: Final = 100_000  # ended calls stay in the table for some seconds
-TRANSACTIONS: Final = "[limits]\ntransactions = 2_000_000\n"
-NO_KEEPALIVES: Final = "[nat]\nping = 0\n"  # their cost depends on the phones, not on the load
+DIALOG_CAPACITY: Final = 100_000  # ended calls stay in the table for some seconds
+TRANSACTION_LIMIT_TOML: Final = "[limits]\ntransactions = 2_000_000\n"
+NO_KEEPALIVES_TOML: Final = "[nat]\nping = 0\n"  # their cost depends on the phones, not on the load
 MINIMAL_SETTINGS: Final = {
     "dialogs": "[dialog]\nenabled = true\ncapacity = 200_000\n",
     "streams": '[tls]\ncertificate = "server.crt"\nkey = "server.key"\n'
@@ -49,7 +52,7 @@ MINIMAL_SETTINGS: Final = {
 
 
 class Services:
-    """The relay, database or web service that the servers of one row share, and their gateway."""
+    """The media relay, database or web service, and the gateway, that compared servers share."""
 
     def __init__(self, row: Row, folder: Path, cleanup: ExitStack) -> None:
         self.generator_port = free_port(2)
@@ -116,7 +119,7 @@ class Deployment:
         return sum(file.read_bytes().count(b"\n") for file in files)
 
     def start(self, cleanup: ExitStack) -> None:
-        """Start the nodes, and register the phones if the row needs them."""
+        """Start the nodes, and register the phones if the benchmark case needs them."""
         self.nodes = self.create_nodes()
         for node in self.nodes:
             node.generator_port = self.services.generator_port
@@ -128,10 +131,10 @@ class Deployment:
             run_load_generator(self.nodes[0], self.row.mode, *options)
 
     def wait_until_ready(self) -> None:
-        """Wait for anything that a response to OPTIONS does not prove."""
+        """Wait for start-up work that may continue after the server first responds to OPTIONS."""
 
     def run_load(self, seconds: float, *options: object) -> dict[str, Any]:
-        """Run the row's load and return the generator's result, whether or not calls failed."""
+        """Run the load generator and return its result, whether or not calls failed."""
         node, row = self.nodes[0], self.row
         if not row.uses_streams:
             words = ("-K", "-u", row.phones, *row.options, "-d", seconds, *options)
@@ -154,7 +157,7 @@ class Deployment:
             node.kill_everything()
 
     def _allocate_streams_port(self) -> int:
-        """Return the TCP port, which is followed by the TLS port; 0 if the row uses UDP."""
+        """Allocate a TCP port, with the TLS port after it; return 0 if the benchmark uses UDP."""
         if not self.row.uses_streams:
             return 0
         generate_certificate(self.folder)
@@ -174,7 +177,7 @@ class Deployment:
 
 
 class SipherdDeployment(Deployment):
-    """sipherd in the set-up of a row."""
+    """A sipherd installation configured for one benchmark case (`Row`)."""
 
     title = "sipherd"
     deferred_s = 33.0  # transactions are kept for 64*T1
@@ -211,11 +214,15 @@ class SipherdDeployment(Deployment):
             wait_for(lambda node=node: "has everything" in str(node.ctl("cluster_status")))  # type: ignore[misc]
 
     def _settings(self, folder: Path) -> str:
-        """Return the TOML sections that the row adds to those of `Sipherd`."""
+        """Return the TOML sections that this benchmark case adds to the default test settings."""
         row, services = self.row, self.services
         if row.setup in ("plain", "minimal"):
-            return TRANSACTIONS + MINIMAL_SETTINGS.get(row.feature, services.auth_settings)
-        sections = TRANSACTIONS + NO_KEEPALIVES + '[routing]\nscript = "routing.py"\n'
+            return TRANSACTION_LIMIT_TOML + MINIMAL_SETTINGS.get(
+                row.feature, services.auth_settings
+            )
+        sections = (
+            TRANSACTION_LIMIT_TOML + NO_KEEPALIVES_TOML + '[routing]\nscript = "routing.py"\n'
+        )
         if row.setup == "lookup":
             return sections + {
                 "sql": f'[storage]\nurls = ["{services.database}"]\n',
@@ -224,14 +231,16 @@ class SipherdDeployment(Deployment):
             }[row.feature]  # fmt: skip
         sections += f'[storage]\nurls = ["sqlite:///{folder}/sipherd.db"]\n'
         if row.setup == "trunk":
-            return sections + settings.trunk_settings(services.gateway, DIALOGS)
+            return sections + settings.trunk_settings(services.gateway, DIALOG_CAPACITY)
         if row.feature == "media":
             sections += f'[media]\nrtpengine = ["{services.relay}"]\n'
         if row.feature == "lcr":
             sections += '[gateways.lcr]\ntable = "dr_gateways"\nprobe = 0\n'
-            sections += f"[control]\nhistory_bytes = {BYTES_PER_PHONE * row.phones}\n"
+            sections += f"[control]\nhistory_bytes = {HISTORY_BYTES_PER_PHONE * row.phones}\n"
         auth = f"nonces = 2_000_000\ncache = {2 * row.phones}\n"
-        return sections + settings.provider_settings(services.gateway, DIALOGS + row.phones, auth)
+        return sections + settings.provider_settings(
+            services.gateway, DIALOG_CAPACITY + row.phones, auth
+        )
 
     def _write_policy_and_database(self, folder: Path) -> None:
         row, services = self.row, self.services
@@ -271,13 +280,13 @@ class SipherdDeployment(Deployment):
         node.config_path = self.folder / "converted" / "sipherd.toml"
         text = node.config_path.read_text()
         text = replace_once(text, r"^\[node\]$", f'[node]\nruntime_dir = "{node.runtime_dir}"')
-        text = text.replace("\n[dialog]\n", f"\n[dialog]\ncapacity = {DIALOGS}\n")
-        node.config_path.write_text(text + TRANSACTIONS + NO_LOAD_SHEDDING)
+        text = text.replace("\n[dialog]\n", f"\n[dialog]\ncapacity = {DIALOG_CAPACITY}\n")
+        node.config_path.write_text(text + TRANSACTION_LIMIT_TOML + NO_LOAD_SHEDDING)
         return node
 
 
 class KamailioDeployment(Deployment):
-    """Kamailio in the set-up of a row."""
+    """A Kamailio installation configured for one benchmark case (`Row`)."""
 
     title = "Kamailio"
     deferred_s = 7.0  # `wt_timer` keeps a completed transaction for five seconds

@@ -19,16 +19,16 @@ from loadtests.comparison.deployment import Deployment
 
 WARMUP_S: Final = 0.5
 IDLE_SAMPLES: Final = 3  # the lowest counts, so that late work is not taken for the idle load
-TOLERATED_TIMEOUTS: Final = 0.001  # share of operations
+MAX_TIMEOUT_SHARE: Final = 0.001  # share of operations
 
 
 class LoadFailed(Exception):
-    """A server rejected or lost operations, so its CPU time says nothing."""
+    """A server rejected or lost operations, so the measurement of its CPU time is invalid."""
 
 
 @dataclass
-class Meter:
-    """The rounds of one server, and its CPU time within and between them."""
+class CpuCostMeter:
+    """Measures one server's CPU time during and between its rounds of load."""
 
     deployment: Deployment
     runs: list[dict[str, Any]] = field(default_factory=list)  # the first is the warm-up
@@ -80,7 +80,7 @@ class Meter:
         row = self.deployment.row
         if row.mode == "call" and row.setup in ("provider", "trunk"):
             written = self.deployment.count_cdrs() - self._cdrs_at_start
-            if written < calls * (1 - TOLERATED_TIMEOUTS):
+            if written < calls * (1 - MAX_TIMEOUT_SHARE):
                 raise LoadFailed(f"{self.deployment.title} wrote {written} CDRs for {calls} calls")
 
     @property
@@ -109,7 +109,7 @@ def count_failures(run: dict[str, Any]) -> int:
 
 def require_success(deployment: Deployment, run: dict[str, Any]) -> None:
     """Raise `LoadFailed` if any operation was rejected, or more than a few timed out."""
-    if run["refused"] or not run["done"] or count_failures(run) > TOLERATED_TIMEOUTS * run["done"]:
+    if run["refused"] or not run["done"] or count_failures(run) > MAX_TIMEOUT_SHARE * run["done"]:
         raise LoadFailed(
             f"{deployment.title} completed {run['done']} operations, rejected {run['refused']} "
             f"{run['statuses']} and left {run['gave_up']} without a response. Its log ends with:\n"
@@ -119,9 +119,9 @@ def require_success(deployment: Deployment, run: dict[str, Any]) -> None:
 
 def run_alternating_rounds(
     deployments: Sequence[Deployment], rounds: int, seconds: float
-) -> list[Meter]:
+) -> list[CpuCostMeter]:
     """Warm the started servers up, then load them in turn, changing the order in each round."""
-    meters = [Meter(each) for each in deployments]
+    meters = [CpuCostMeter(each) for each in deployments]
     for meter in meters:
         meter.run_round(WARMUP_S)
     if deployments[0].row.mode == "tls memory":
@@ -136,7 +136,9 @@ def run_alternating_rounds(
     return meters
 
 
-def compare_costs(ours: Meter, theirs: Meter, title: str, goal: float) -> dict[str, Any]:
+def compare_costs(
+    ours: CpuCostMeter, theirs: CpuCostMeter, title: str, goal: float
+) -> dict[str, Any]:
     """Return one line of the result: both servers' figures, and the ratio of adjacent rounds."""
     ratios = [a / b for a, b in zip(ours.costs_us, theirs.costs_us, strict=True)]
     return {

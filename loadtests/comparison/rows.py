@@ -8,24 +8,24 @@ from typing import Final
 from loadtests.databases.subscribers import PASSWORD
 from loadtests.nodes.setups.settings import SUBSCRIBER_PREFIX
 
-Options = tuple[object, ...]  # of loadtests/phones/generator.c
+GeneratorOptions = tuple[object, ...]  # of loadtests/phones/generator.c
 
-PHONES: Final = 10_000
+PHONE_COUNT: Final = 10_000
 NATIONAL_PREFIX: Final = "089123"  # followed by the number of a phone
 E164_PREFIX: Final = "+4989123"
 
 
 @dataclass(frozen=True)
 class Row:
-    """One measured operation."""
+    """One benchmark case, which is a row of the comparison table: a server set-up and its load."""
 
     title: str
     setup: str  # see `Deployment`
     feature: str  # a variant of the set-up, or ""
     mode: str  # of the load generator, or of `run_stream_benchmark`
-    options: Options
+    options: GeneratorOptions
     goal: float  # the highest acceptable ratio to Kamailio
-    phones: int = PHONES
+    phones: int = PHONE_COUNT
 
     @property
     def uses_streams(self) -> bool:
@@ -38,59 +38,133 @@ class Row:
         return self.mode != "options" and ("-n" not in self.options or "-a" in self.options)
 
 
-_BUSY: Final = ("-w", 64)  # calls in flight
-_REGISTERS: Final = ("-w", 128)
-_STEADY: Final = ("-r", 500, "-H", 0.1)
-_RELAYED: Final = ("-r", 300)  # rtpengine cannot take the full rate
-_SUBSCRIBERS: Final = ("-U", SUBSCRIBER_PREFIX, "-a", PASSWORD, "-N")
-_TO_CARRIER: Final = (*_SUBSCRIBERS, "-n", E164_PREFIX)
+_CLOSED_LOOP_CALL_OPTIONS: Final = ("-w", 64)  # calls in flight
+_REGISTER_OPTIONS: Final = ("-w", 128)
+_FIXED_RATE_OPTIONS: Final = ("-r", 500, "-H", 0.1)
+_MEDIA_RELAY_OPTIONS: Final = ("-r", 300)  # rtpengine cannot take the full rate
+_SUBSCRIBER_OPTIONS: Final = ("-U", SUBSCRIBER_PREFIX, "-a", PASSWORD, "-N")
+_TO_CARRIER: Final = (*_SUBSCRIBER_OPTIONS, "-n", E164_PREFIX)
 _FROM_PBX: Final = ("-n", NATIONAL_PREFIX)
 
 PROVIDER_ROWS: Final = {
     "provider-register": Row(
-        "Provider: REGISTER", "provider", "", "refresh", (*_REGISTERS, *_SUBSCRIBERS, "-C"), 0.5
+        "Provider: REGISTER",
+        "provider",
+        "",
+        "refresh",
+        (*_REGISTER_OPTIONS, *_SUBSCRIBER_OPTIONS, "-C"),
+        0.5,
     ),
     "provider-phone": Row(
-        "Provider: call to a phone", "provider", "", "call", (*_BUSY, *_SUBSCRIBERS), 0.7
+        "Provider: call to a phone",
+        "provider",
+        "",
+        "call",
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_SUBSCRIBER_OPTIONS),
+        0.7,
     ),
     "provider-carrier": Row(
-        "Provider: call to a carrier", "provider", "", "call", (*_BUSY, *_TO_CARRIER), 0.7
+        "Provider: call to a carrier",
+        "provider",
+        "",
+        "call",
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_TO_CARRIER),
+        0.7,
     ),
     "hidden": Row(
-        "Provider: topology hiding", "provider", "hiding", "call", (*_BUSY, *_TO_CARRIER), 0.7
+        "Provider: topology hiding",
+        "provider",
+        "hiding",
+        "call",
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_TO_CARRIER),
+        0.7,
     ),
     "media": Row(
-        "Provider: rtpengine, 300 CPS", "provider", "media", "call", (*_RELAYED, *_TO_CARRIER), 0.9
+        "Provider: rtpengine, 300 CPS",
+        "provider",
+        "media",
+        "call",
+        (*_MEDIA_RELAY_OPTIONS, *_TO_CARRIER),
+        0.9,
     ),
-    "trunk": Row("Trunk", "trunk", "", "call", (*_BUSY, *_FROM_PBX), 0.7),
-    "trunk-500": Row("Trunk, 500 CPS", "trunk", "", "call", (*_STEADY, *_FROM_PBX), 0.9),
-    "cluster": Row("Trunk on two nodes", "trunk", "cluster", "call", (*_BUSY, *_FROM_PBX), 0.7),
-    "sql": Row("Call with an SQL query", "lookup", "sql", "call", (*_BUSY, *_FROM_PBX), 0.9),
-    "http": Row("Call with an HTTP request", "lookup", "http", "call", (*_BUSY, *_FROM_PBX), 0.9),
-    "table": Row("Call with a counter", "lookup", "table", "call", (*_BUSY, *_FROM_PBX), 0.7),
+    "trunk": Row("Trunk", "trunk", "", "call", (*_CLOSED_LOOP_CALL_OPTIONS, *_FROM_PBX), 0.7),
+    "trunk-500": Row(
+        "Trunk, 500 CPS", "trunk", "", "call", (*_FIXED_RATE_OPTIONS, *_FROM_PBX), 0.9
+    ),
+    "cluster": Row(
+        "Trunk on two nodes",
+        "trunk",
+        "cluster",
+        "call",
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_FROM_PBX),
+        0.7,
+    ),
+    "sql": Row(
+        "Call with an SQL query",
+        "lookup",
+        "sql",
+        "call",
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_FROM_PBX),
+        0.9,
+    ),
+    "http": Row(
+        "Call with an HTTP request",
+        "lookup",
+        "http",
+        "call",
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_FROM_PBX),
+        0.9,
+    ),
+    "table": Row(
+        "Call with a counter",
+        "lookup",
+        "table",
+        "call",
+        (*_CLOSED_LOOP_CALL_OPTIONS, *_FROM_PBX),
+        0.7,
+    ),
     "debian-register": Row(
-        "Debian's script: REGISTER", "debian", "nat", "refresh", (*_REGISTERS, "-N"), 0.5
+        "Debian's script: REGISTER", "debian", "nat", "refresh", (*_REGISTER_OPTIONS, "-N"), 0.5
     ),
-    "debian-call": Row("Debian's script: call", "debian", "", "call", _BUSY, 0.7),
+    "debian-call": Row(
+        "Debian's script: call", "debian", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.7
+    ),
     "debian-nat-call": Row(
-        "Debian's script: rtpengine, 300 CPS", "debian", "nat", "call", (*_RELAYED, "-N"), 0.9
+        "Debian's script: rtpengine, 300 CPS",
+        "debian",
+        "nat",
+        "call",
+        (*_MEDIA_RELAY_OPTIONS, "-N"),
+        0.9,
     ),
-    "plain": Row("Default policy: call", "plain", "", "call", _BUSY, 0.5),
-    "plain-500": Row("Default policy: call, 500 CPS", "plain", "", "call", _STEADY, 0.9),
+    "plain": Row("Default policy: call", "plain", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.5),
+    "plain-500": Row(
+        "Default policy: call, 500 CPS", "plain", "", "call", _FIXED_RATE_OPTIONS, 0.9
+    ),
 }
 MINIMAL_ROWS: Final = {
-    "options": Row("OPTIONS", "minimal", "", "options", _REGISTERS, 0.4),
-    "refresh": Row("REGISTER refresh", "minimal", "", "refresh", _REGISTERS, 0.4),
-    "call": Row("Call, 64 in flight", "minimal", "", "call", _BUSY, 0.52, 1_000),
+    "options": Row("OPTIONS", "minimal", "", "options", _REGISTER_OPTIONS, 0.4),
+    "refresh": Row("REGISTER refresh", "minimal", "", "refresh", _REGISTER_OPTIONS, 0.4),
+    "call": Row(
+        "Call, 64 in flight", "minimal", "", "call", _CLOSED_LOOP_CALL_OPTIONS, 0.52, 1_000
+    ),
     "call-16": Row("Call, 16 in flight", "minimal", "", "call", ("-w", 16), 1.0, 1_000),
     "call-256": Row("Call, 256 in flight", "minimal", "", "call", ("-w", 256), 0.52, 1_000),
-    "tracked": Row("Call with dialog tracking", "minimal", "dialogs", "call", _BUSY, 0.52, 1_000),
+    "tracked": Row(
+        "Call with dialog tracking",
+        "minimal",
+        "dialogs",
+        "call",
+        _CLOSED_LOOP_CALL_OPTIONS,
+        0.52,
+        1_000,
+    ),
     "digest": Row(
         "REGISTER refresh, SHA-256",
         "minimal",
         "auth",
         "refresh",
-        (*_REGISTERS, "-a", PASSWORD),
+        (*_REGISTER_OPTIONS, "-a", PASSWORD),
         0.45,
     ),
 }

@@ -19,10 +19,10 @@ from dataclasses import dataclass, field
 
 from loadtests.machine.ports import free_port
 
-QUERY = 3  # COM_QUERY, the first byte of a statement
+COM_QUERY = 3  # COM_QUERY, the first byte of a statement
 HEADER_BYTES = 4  # packet header: length and sequence number
-START_S = 10.0
-CUT_STEP_S = 0.05
+START_TIMEOUT_S = 10.0
+CUT_POLL_INTERVAL_S = 0.05
 
 
 @dataclass
@@ -52,40 +52,44 @@ class DatabaseProxy:
     recent_statements: deque[str] = field(default_factory=lambda: deque(maxlen=100))
     open_connections: dict[asyncio.Task[None], asyncio.StreamWriter] = field(default_factory=dict)
 
-    def accept(self, client: asyncio.StreamReader, back: asyncio.StreamWriter) -> None:
+    def accept(
+        self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter
+    ) -> None:
         """Start a task for a new connection and record it in `open_connections` for shutdown."""
-        task = asyncio.get_running_loop().create_task(self.proxy_connection(client, back))
-        self.open_connections[task] = back
+        task = asyncio.get_running_loop().create_task(
+            self.proxy_connection(client_reader, client_writer)
+        )
+        self.open_connections[task] = client_writer
         task.add_done_callback(self.open_connections.pop)
 
     async def proxy_connection(
-        self, client: asyncio.StreamReader, back: asyncio.StreamWriter
+        self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter
     ) -> None:
         """Proxy one connection until either side closes it or it times out."""
         try:
             await self.wait_while_cut()
             server, on = await asyncio.open_connection("127.0.0.1", self.server_port)
         except ConnectionError:
-            back.close()
+            client_writer.close()
             return
         try:
-            await self.forward_both_ways(client, on, server, back)
+            await self.forward_both_ways(client_reader, on, server, client_writer)
         finally:
             on.close()
-            back.close()
+            client_writer.close()
 
     async def forward_both_ways(
         self,
         client: asyncio.StreamReader,
-        on: asyncio.StreamWriter,
+        server_writer: asyncio.StreamWriter,
         server: asyncio.StreamReader,
-        back: asyncio.StreamWriter,
+        client_writer: asyncio.StreamWriter,
     ) -> None:
         """Forward data in both directions until one side closes or the idle timeout expires."""
         used = [asyncio.get_running_loop().time()]
         ways = [
-            asyncio.create_task(self.forward_queries(client, on, back, used)),
-            asyncio.create_task(self.forward_results(server, back, used)),
+            asyncio.create_task(self.forward_queries(client, server_writer, client_writer, used)),
+            asyncio.create_task(self.forward_results(server, client_writer, used)),
             asyncio.create_task(self.wait_for_idle_timeout(used)),
         ]
         try:
@@ -107,7 +111,7 @@ class DatabaseProxy:
             number, payload = await read_mysql_packet(client)
             await self.wait_while_cut()
             used[0] = asyncio.get_running_loop().time()
-            if number == 0 and payload[:1] == bytes((QUERY,)):
+            if number == 0 and payload[:1] == bytes((COM_QUERY,)):
                 for word, other in self.substitutions.items():
                     payload = payload.replace(word, other)
                 statement = payload[1:].decode("utf-8", "replace")
@@ -153,12 +157,12 @@ class DatabaseProxy:
     async def wait_while_cut(self) -> None:
         """Wait while the link is cut. Data is delayed, not lost, as with TCP retransmission."""
         while self.is_cut:
-            await asyncio.sleep(CUT_STEP_S)
+            await asyncio.sleep(CUT_POLL_INTERVAL_S)
 
-    async def wait_for_idle_timeout(self, used: list[float]) -> None:
+    async def wait_for_idle_timeout(self, last_used_at: list[float]) -> None:
         """Return once the connection has been idle for `idle_timeout_s`."""
         now = asyncio.get_running_loop().time
-        while not self.idle_timeout_s or now() < used[0] + self.idle_timeout_s:
+        while not self.idle_timeout_s or now() < last_used_at[0] + self.idle_timeout_s:
             await asyncio.sleep(self.idle_timeout_s / 20 or 1.0)
 
     def find_injected_error(self, statement: str) -> InjectedSqlError | None:
@@ -200,9 +204,9 @@ class RawTcpProxy(DatabaseProxy):
             await sink.drain()
 
 
-def build_mysql_packet(number: int, payload: bytes) -> bytes:
+def build_mysql_packet(sequence_number: int, payload: bytes) -> bytes:
     """Build a MySQL protocol packet."""
-    return len(payload).to_bytes(3, "little") + bytes((number,)) + payload
+    return len(payload).to_bytes(3, "little") + bytes((sequence_number,)) + payload
 
 
 async def read_mysql_packet(reader: asyncio.StreamReader) -> tuple[int, bytes]:
@@ -211,9 +215,9 @@ async def read_mysql_packet(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     return head[3], await reader.readexactly(int.from_bytes(head[:3], "little"))
 
 
-def build_mysql_error_payload(answer: InjectedSqlError) -> bytes:
+def build_mysql_error_payload(error: InjectedSqlError) -> bytes:
     """Build the payload of a MySQL error packet."""
-    return struct.pack("<BH6s", 0xFF, answer.code, b"#HY000") + answer.message.encode()
+    return struct.pack("<BH6s", 0xFF, error.code, b"#HY000") + error.message.encode()
 
 
 @contextmanager
@@ -235,7 +239,7 @@ def run_proxy_in_thread(proxy: DatabaseProxy) -> Iterator[DatabaseProxy]:
 
     thread = threading.Thread(target=run, daemon=True)
     thread.start()
-    listening.wait(START_S)
+    listening.wait(START_TIMEOUT_S)
     try:
         yield proxy
     finally:

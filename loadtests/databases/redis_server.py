@@ -18,8 +18,8 @@ from proxy.registrar.binding import Binding, decode
 from proxy.registrar.layout import REMOVED
 from workers.storage.documents import decode_location_document
 
-START_S = 60.0
-LOCATION = b"sipherd:location:"
+START_TIMEOUT_S = 60.0
+LOCATION_KEY_PREFIX = b"sipherd:location:"
 
 
 class RedisServer(DatabaseServerProcess):
@@ -51,7 +51,7 @@ class RedisServer(DatabaseServerProcess):
             self.process = subprocess.Popen(
                 ["redis-server", *words, *self.options], stdout=log, stderr=log
             )
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while not self.is_responding():
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError((self.folder / "log").read_text()[-2_000:])
@@ -101,7 +101,7 @@ class RedisServer(DatabaseServerProcess):
     def iter_stored_bindings(self) -> Iterator[tuple[str, Binding]]:
         """Yield each stored (user, binding) pair, including removed bindings."""
         with self.open_admin_client() as client:
-            for key in client.scan_iter(LOCATION + b"*"):
+            for key in client.scan_iter(LOCATION_KEY_PREFIX + b"*"):
                 record = decode_location_document(client.get(key) or b"")
                 for binding in decode(record) if record is not None else ():
-                    yield key.removeprefix(LOCATION).partition(b"@")[0].decode(), binding
+                    yield key.removeprefix(LOCATION_KEY_PREFIX).partition(b"@")[0].decode(), binding

@@ -35,7 +35,7 @@ class SqlServer(DatabaseServerProcess):
         with (self.folder / "log").open("ab") as log:
             self.process = self._launch(log)
         deadline = time.monotonic() + self.start_timeout_s
-        while not (self._seems_ready() and self._answers()):
+        while not (self._seems_ready() and self._accepts_queries()):
             if self.process.poll() is not None or time.monotonic() > deadline:
                 raise RuntimeError((self.folder / "log").read_text()[-2_000:])
             time.sleep(0.05)
@@ -48,7 +48,7 @@ class SqlServer(DatabaseServerProcess):
         """Return True if a cheap check suggests that the server is ready for a test query."""
         return True
 
-    def _answers(self) -> bool:
+    def _accepts_queries(self) -> bool:
         try:
             return self.sql("SELECT 1") == "1\n"
         except subprocess.CalledProcessError:

@@ -23,12 +23,12 @@ from typing import Final, Self
 
 from loadtests.machine.namespaces import NamespaceNetwork, NamespacesNotPermitted
 
-DEVICE: Final = "link0"
+TUN_DEVICE_NAME: Final = "link0"
 TUNSETIFF: Final = 0x400454CA
 IFF_TUN, IFF_NO_PI = 0x0001, 0x1000
-PACKET_BYTES: Final = 65_536
-DESTINATION: Final = slice(16, 20)  # destination address in an IPv4 header
-STEP_S: Final = 0.05
+MAX_PACKET_BYTES: Final = 65_536
+IPV4_DESTINATION_SLICE: Final = slice(16, 20)  # destination address in an IPv4 header
+POLL_INTERVAL_S: Final = 0.05
 LinkDirection = tuple[int, int]  # (source node, destination node)
 
 
@@ -40,8 +40,8 @@ class LinkQuality:
     delay_ms: float = 0.0
 
 
-GOOD: Final = LinkQuality()
-CUT: Final = LinkQuality(loss_fraction=1.0)
+PERFECT_LINK: Final = LinkQuality()
+CUT_LINK: Final = LinkQuality(loss_fraction=1.0)
 
 
 def link_address(number: int) -> str:
@@ -55,20 +55,22 @@ class LossyNodeLinks(NamespaceNetwork):
     def __init__(self, nodes: int, seed: int) -> None:
         super().__init__(nodes)
         self.directions = list(itertools.permutations(self.nodes, 2))
-        self.quality: dict[LinkDirection, LinkQuality] = dict.fromkeys(self.directions, GOOD)
+        self.quality: dict[LinkDirection, LinkQuality] = dict.fromkeys(
+            self.directions, PERFECT_LINK
+        )
         self.passed = self.lost = 0
         self._random = random.Random(seed)
-        self._devices: dict[int, int] = {}
-        self._delayed: list[tuple[float, int, int, bytes]] = []
-        self._numbers = itertools.count()
-        self._ended = threading.Event()
+        self._tun_fd_by_node: dict[int, int] = {}
+        self._delayed_packets: list[tuple[float, int, int, bytes]] = []
+        self._packet_sequence = itertools.count()
+        self._stop_event = threading.Event()
         self._forwarder = threading.Thread(target=self._forward_packets, name="links")
 
     def __enter__(self) -> Self:
         super().__enter__()
         try:
             for node in self.nodes:
-                self._devices[node] = self._open(node)
+                self._tun_fd_by_node[node] = self._open(node)
         except OSError as error:
             self._close()
             raise NamespacesNotPermitted(f"no TUN devices here: {error.strerror}") from None
@@ -76,22 +78,22 @@ class LossyNodeLinks(NamespaceNetwork):
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._ended.set()
+        self._stop_event.set()
         self._forwarder.join()
         self._close()
 
     def _close(self) -> None:
-        for device in self._devices.values():
+        for device in self._tun_fd_by_node.values():
             os.close(device)
         self._remove()
 
     def _open(self, node: int) -> int:
         with self.in_namespace(node):
             device = os.open(Path("/dev/net/tun"), os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-            wish = struct.pack("16sH22x", DEVICE.encode(), IFF_TUN | IFF_NO_PI)
+            wish = struct.pack("16sH22x", TUN_DEVICE_NAME.encode(), IFF_TUN | IFF_NO_PI)
             fcntl.ioctl(device, TUNSETIFF, wish)
-        self.run_ip_command(node, "addr", "add", f"{link_address(node)}/24", "dev", DEVICE)
-        self.run_ip_command(node, "link", "set", DEVICE, "up")
+        self.run_ip_command(node, "addr", "add", f"{link_address(node)}/24", "dev", TUN_DEVICE_NAME)
+        self.run_ip_command(node, "link", "set", TUN_DEVICE_NAME, "up")
         return device
 
     # -- link quality ------------------------------------------------------------------------------
@@ -100,9 +102,9 @@ class LossyNodeLinks(NamespaceNetwork):
         """Set the quality of all links in both directions."""
         self.quality = dict.fromkeys(self.directions, quality)
 
-    def set_quality_between_nodes(self, one: int, other: int, quality: LinkQuality) -> None:
+    def set_quality_between_nodes(self, node_a: int, node_b: int, quality: LinkQuality) -> None:
         """Set the quality of both directions between two nodes."""
-        self.quality = {**self.quality, (one, other): quality, (other, one): quality}
+        self.quality = {**self.quality, (node_a, node_b): quality, (node_b, node_a): quality}
 
     def set_one_way_quality(self, source: int, target: int, quality: LinkQuality) -> None:
         """Set the quality of one direction between two nodes."""
@@ -111,38 +113,40 @@ class LossyNodeLinks(NamespaceNetwork):
     # -- packet forwarding -------------------------------------------------------------------------
 
     def _forward_packets(self) -> None:
-        source_of = {device: node for node, device in self._devices.items()}
+        source_of = {device: node for node, device in self._tun_fd_by_node.items()}
         target_of = {bytes(map(int, link_address(n).split("."))): n for n in self.nodes}
         poller = select.poll()
         for device in source_of:
             poller.register(device, select.POLLIN)
-        while not self._ended.is_set():
+        while not self._stop_event.is_set():
             for device, _ in poller.poll(self._wait_ms()):
                 with suppress(OSError):
-                    while packet := os.read(device, PACKET_BYTES):
-                        target = target_of.get(packet[DESTINATION])
+                    while packet := os.read(device, MAX_PACKET_BYTES):
+                        target = target_of.get(packet[IPV4_DESTINATION_SLICE])
                         if target is not None:
                             self._on_packet((source_of[device], target), packet)
-            while self._delayed and self._delayed[0][0] <= time.monotonic():
-                _, _, target, packet = heapq.heappop(self._delayed)
+            while self._delayed_packets and self._delayed_packets[0][0] <= time.monotonic():
+                _, _, target, packet = heapq.heappop(self._delayed_packets)
                 self._deliver(target, packet)
 
     def _wait_ms(self) -> int:
-        if not self._delayed:
-            return int(STEP_S * 1_000)
-        return max(0, min(int((self._delayed[0][0] - time.monotonic()) * 1_000), 50))
+        if not self._delayed_packets:
+            return int(POLL_INTERVAL_S * 1_000)
+        return max(0, min(int((self._delayed_packets[0][0] - time.monotonic()) * 1_000), 50))
 
-    def _on_packet(self, way: LinkDirection, packet: bytes) -> None:
-        quality = self.quality.get(way, CUT)
+    def _on_packet(self, direction: LinkDirection, packet: bytes) -> None:
+        quality = self.quality.get(direction, CUT_LINK)
         if self._random.random() < quality.loss_fraction:
             self.lost += 1
         elif quality.delay_ms:
             due = time.monotonic() + self._random.uniform(0.5, 1.5) * quality.delay_ms / 1_000
-            heapq.heappush(self._delayed, (due, next(self._numbers), way[1], packet))
+            heapq.heappush(
+                self._delayed_packets, (due, next(self._packet_sequence), direction[1], packet)
+            )
         else:
-            self._deliver(way[1], packet)
+            self._deliver(direction[1], packet)
 
     def _deliver(self, target: int, packet: bytes) -> None:
         with suppress(OSError):  # a full device drops packets too
-            os.write(self._devices[target], packet)
+            os.write(self._tun_fd_by_node[target], packet)
             self.passed += 1

@@ -15,9 +15,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-SOURCE: Final = Path(__file__).with_name("failing_calls.c")
+LIBRARY_SOURCE: Final = Path(__file__).with_name("failing_calls.c")
 # The calls that can fail and their errno. The C source numbers them in this order.
-CALLS: Final[Mapping[str, int]] = {
+ERRNO_BY_SYSCALL: Final[Mapping[str, int]] = {
     "malloc": errno.ENOMEM,
     "mmap": errno.ENOMEM,
     "open": errno.EMFILE,
@@ -47,8 +47,8 @@ CALLS: Final[Mapping[str, int]] = {
 }
 MAX_PID: Final = 1 << 62  # higher than any PID
 _PID_RANGE: Final = struct.Struct("2q")  # lowest and highest targeted PID
-_FAULT: Final = struct.Struct("5q")  # call, first, times, errno, failure count
-_SEEN: Final = struct.Struct(f"{len(CALLS) + 2}q")
+_FAULT_STRUCT: Final = struct.Struct("5q")  # call, first, times, errno, failure count
+_CALL_COUNTS_STRUCT: Final = struct.Struct(f"{len(ERRNO_BY_SYSCALL) + 2}q")
 
 PidRange = tuple[int, int]  # lowest and highest targeted PID
 
@@ -56,9 +56,9 @@ PidRange = tuple[int, int]  # lowest and highest targeted PID
 def build_fault_injection_library(folder: Path) -> Path:
     """Compile the fault injection library and return its path."""
     library = folder / "failing_calls.so"
-    order = "-DCALLS=" + ",".join(call.upper() for call in CALLS)
+    order = "-DCALLS=" + ",".join(call.upper() for call in ERRNO_BY_SYSCALL)
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC", order]
-    subprocess.run(["cc", *flags, "-o", str(library), str(SOURCE), "-ldl"], check=True)
+    subprocess.run(["cc", *flags, "-o", str(library), str(LIBRARY_SOURCE), "-ldl"], check=True)
     return library
 
 
@@ -66,11 +66,11 @@ class SyscallFaultInjector:
     """Controller of the system call faults injected into one process tree."""
 
     def __init__(self, path: Path) -> None:
-        size = _PID_RANGE.size + _FAULT.size + _SEEN.size
+        size = _PID_RANGE.size + _FAULT_STRUCT.size + _CALL_COUNTS_STRUCT.size
         self.path = path
         path.write_bytes(bytes(size))
         with path.open("r+b") as file:
-            self._page = mmap.mmap(file.fileno(), size)
+            self._control_mmap = mmap.mmap(file.fileno(), size)
 
     def injection_environment(self, library: Path) -> dict[str, str]:
         """Return the environment that enables fault injection in a process and its children."""
@@ -83,28 +83,42 @@ class SyscallFaultInjector:
         fails.
         """
         self.stop()
-        number = list(CALLS).index(call) + 1 if call else 0
-        _FAULT.pack_into(self._page, _PID_RANGE.size, number, first, times, CALLS.get(call, 0), 0)
-        _SEEN.pack_into(self._page, _PID_RANGE.size + _FAULT.size, *bytes(len(CALLS) + 2))
+        number = list(ERRNO_BY_SYSCALL).index(call) + 1 if call else 0
+        _FAULT_STRUCT.pack_into(
+            self._control_mmap,
+            _PID_RANGE.size,
+            number,
+            first,
+            times,
+            ERRNO_BY_SYSCALL.get(call, 0),
+            0,
+        )
+        _CALL_COUNTS_STRUCT.pack_into(
+            self._control_mmap,
+            _PID_RANGE.size + _FAULT_STRUCT.size,
+            *bytes(len(ERRNO_BY_SYSCALL) + 2),
+        )
 
     def target_pids(self, who: PidRange) -> None:
         """Select the range of PIDs in which calls fail."""
-        _PID_RANGE.pack_into(self._page, 0, *who)
+        _PID_RANGE.pack_into(self._control_mmap, 0, *who)
 
     def stop(self) -> None:
         """Stop injecting faults."""
-        _PID_RANGE.pack_into(self._page, 0, 0, 0)
+        _PID_RANGE.pack_into(self._control_mmap, 0, 0, 0)
 
     @property
     def call_counts(self) -> dict[str, int]:
         """The number of calls of each kind that the targeted processes made since `inject`."""
-        counts = _SEEN.unpack_from(self._page, _PID_RANGE.size + _FAULT.size)
-        return dict(zip(CALLS, counts[1:-1], strict=True))
+        counts = _CALL_COUNTS_STRUCT.unpack_from(
+            self._control_mmap, _PID_RANGE.size + _FAULT_STRUCT.size
+        )
+        return dict(zip(ERRNO_BY_SYSCALL, counts[1:-1], strict=True))
 
     @property
     def failed_call_count(self) -> int:
         """The number of calls that were made to fail."""
-        return int(_FAULT.unpack_from(self._page, _PID_RANGE.size)[4])
+        return int(_FAULT_STRUCT.unpack_from(self._control_mmap, _PID_RANGE.size)[4])
 
 
 def target_pids(path: str, who: PidRange) -> None:

@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from loadtests.machine.namespaces import PHONES, NamespaceNetwork, node_static_address
+from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork, node_static_address
 from loadtests.machine.processes import child_pids
 from loadtests.nodes.servers import ROOT, ServerFailed
 
@@ -23,7 +23,7 @@ PRIVATE_DIRECTORIES: Final = (
     "/var/log",
     "/usr/lib/ocf/resource.d",
 )
-BOOT: Final = """
+BOOT_SCRIPT: Final = """
 set -eu
 disk=$1 name=$2 agents=$3
 hostname "$name"
@@ -58,7 +58,7 @@ class SimulatedHost:
         names = [f"{node_static_address(each)} node{each}" for each in network.nodes]
         (self.disk / "hosts").write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
         (self.disk / "services").write_text(services)
-        boot = BOOT.replace("{folders}", " ".join(PRIVATE_DIRECTORIES))
+        boot = BOOT_SCRIPT.replace("{folders}", " ".join(PRIVATE_DIRECTORIES))
         (self.disk / "boot").write_text(boot)
 
     def start(self) -> None:
@@ -108,10 +108,10 @@ class SimulatedHost:
 
     def set_link_state(self, state: str) -> None:
         """Set the host's network link "up" or "down"."""
-        self.network.run_ip_command(PHONES, "link", "set", f"node{self.number}", state)
+        self.network.run_ip_command(PHONES_NAMESPACE, "link", "set", f"node{self.number}", state)
 
     def isolate(self, is_cut: bool) -> None:
         """Isolate the host from the other nodes only, or undo that."""
         state = "on" if is_cut else "off"
         bridge = ["bridge", "link", "set", "dev", f"node{self.number}", "isolated", state]
-        subprocess.run(self.network.command_in_namespace(PHONES, bridge), check=True)
+        subprocess.run(self.network.command_in_namespace(PHONES_NAMESPACE, bridge), check=True)

@@ -16,14 +16,14 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final, Self
 
-PHONES: Final = "phones"
+PHONES_NAMESPACE: Final = "phones"
 PHONES_IP: Final = "10.77.0.1"  # address of the phones
 VIRTUAL_IP: Final = "10.77.0.10"
-FOLDER: Final = Path("/run/netns")
+NETNS_DIRECTORY: Final = Path("/run/netns")
 CLONE_NEWNET: Final = 0x40000000
 
 
-NOT_PERMITTED: Final = 77  # exit status if namespaces are unavailable; argparse uses 2
+EXIT_NOT_PERMITTED: Final = 77  # exit status if namespaces are unavailable; argparse uses 2
 
 
 class NamespacesNotPermitted(Exception):
@@ -43,9 +43,9 @@ class NamespaceNetwork:
         self.nodes = range(1, nodes + 1)
         self.holder = 0  # the node that holds the virtual IP
 
-    def namespace_name(self, who: int | str) -> str:
+    def namespace_name(self, namespace: int | str) -> str:
         """Return the namespace name of a node or of the phones."""
-        return f"{self.prefix}-{who}"
+        return f"{self.prefix}-{namespace}"
 
     def __enter__(self) -> Self:
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # so that cleanup runs
@@ -66,34 +66,34 @@ class NamespaceNetwork:
         self._remove()
 
     def _build(self) -> None:
-        for who in (PHONES, *self.nodes):
+        for who in (PHONES_NAMESPACE, *self.nodes):
             run_ip_command("netns", "add", self.namespace_name(who))
             self.run_ip_command(who, "link", "set", "lo", "up")
-        self.run_ip_command(PHONES, "link", "add", "br0", "type", "bridge")
-        self.run_ip_command(PHONES, "addr", "add", f"{PHONES_IP}/24", "dev", "br0")
-        self.run_ip_command(PHONES, "link", "set", "br0", "up")
+        self.run_ip_command(PHONES_NAMESPACE, "link", "add", "br0", "type", "bridge")
+        self.run_ip_command(PHONES_NAMESPACE, "addr", "add", f"{PHONES_IP}/24", "dev", "br0")
+        self.run_ip_command(PHONES_NAMESPACE, "link", "set", "br0", "up")
         for node in self.nodes:
             port = f"node{node}"
             peer = ["peer", "name", "eth0", "netns", self.namespace_name(node)]
-            self.run_ip_command(PHONES, "link", "add", port, "type", "veth", *peer)
-            self.run_ip_command(PHONES, "link", "set", port, "master", "br0", "up")
+            self.run_ip_command(PHONES_NAMESPACE, "link", "add", port, "type", "veth", *peer)
+            self.run_ip_command(PHONES_NAMESPACE, "link", "set", port, "master", "br0", "up")
             self.run_ip_command(
                 node, "addr", "add", f"{node_static_address(node)}/24", "dev", "eth0"
             )
             self.run_ip_command(node, "link", "set", "eth0", "up")
 
     def _remove(self) -> None:
-        for who in (PHONES, *self.nodes):
+        for who in (PHONES_NAMESPACE, *self.nodes):
             with suppress(subprocess.CalledProcessError, FileNotFoundError):
                 run_ip_command("netns", "del", self.namespace_name(who))
 
-    def run_ip_command(self, who: int | str, *words: str) -> None:
+    def run_ip_command(self, namespace: int | str, *words: str) -> None:
         """Run `ip` in a namespace."""
-        run_ip_command("-n", self.namespace_name(who), *words)
+        run_ip_command("-n", self.namespace_name(namespace), *words)
 
-    def command_in_namespace(self, who: int | str, command: Sequence[str]) -> list[str]:
+    def command_in_namespace(self, namespace: int | str, command: Sequence[str]) -> list[str]:
         """Return the command line that runs `command` in a namespace."""
-        return ["ip", "netns", "exec", self.namespace_name(who), *command]
+        return ["ip", "netns", "exec", self.namespace_name(namespace), *command]
 
     def move_virtual_ip(self, node: int) -> None:
         """Move the virtual IP to a node and flush the phones' ARP entry."""
@@ -101,14 +101,14 @@ class NamespaceNetwork:
             self.run_ip_command(self.holder, "addr", "del", f"{VIRTUAL_IP}/24", "dev", "eth0")
         self.run_ip_command(node, "addr", "add", f"{VIRTUAL_IP}/24", "dev", "eth0")
         # same effect as the gratuitous ARP of a real failover
-        self.run_ip_command(PHONES, "neigh", "flush", "to", VIRTUAL_IP)
+        self.run_ip_command(PHONES_NAMESPACE, "neigh", "flush", "to", VIRTUAL_IP)
         self.holder = node
 
     @contextmanager
-    def in_namespace(self, who: int | str) -> Iterator[None]:
+    def in_namespace(self, namespace: int | str) -> Iterator[None]:
         """Switch this thread to a namespace, so that the sockets it opens belong there."""
         with Path("/proc/thread-self/ns/net").open("rb") as before:
-            with (FOLDER / self.namespace_name(who)).open("rb") as there:
+            with (NETNS_DIRECTORY / self.namespace_name(namespace)).open("rb") as there:
                 enter_namespace(there.fileno())
             try:
                 yield

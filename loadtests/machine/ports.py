@@ -11,7 +11,7 @@ import random
 import socket
 
 FIRST, LAST = map(int, os.environ.get("SIPHERD_PORTS", "21000-29999").split("-"))
-_taken: dict[int, None] = {}  # in allocation order
+_allocated_ports: dict[int, None] = {}  # in allocation order
 
 
 def _is_free(port: int) -> bool:
@@ -34,14 +34,14 @@ def free_port(run: int = 1) -> int:
         for _ in itertools.repeat(None, 5_000):
             port = random.randrange(FIRST, LAST - run + 2)
             wanted = range(port, port + run)
-            if _taken.keys().isdisjoint(wanted) and all(_is_free(p) for p in wanted):
-                _taken.update(dict.fromkeys(wanted))
+            if _allocated_ports.keys().isdisjoint(wanted) and all(_is_free(p) for p in wanted):
+                _allocated_ports.update(dict.fromkeys(wanted))
                 return port
-        if not _taken:
+        if not _allocated_ports:
             raise RuntimeError(f"no free port between {FIRST} and {LAST}")
         # the oldest allocations are probably no longer in use
-        for port in list(_taken)[: len(_taken) // 2 + 1]:
-            del _taken[port]
+        for port in list(_allocated_ports)[: len(_allocated_ports) // 2 + 1]:
+            del _allocated_ports[port]
 
 
 def unique_loopback_address(number: int) -> str:
@@ -51,4 +51,4 @@ def unique_loopback_address(number: int) -> str:
 
 def release_port(port: int) -> None:
     """Release a port that is no longer in use."""
-    _taken.pop(port, None)
+    _allocated_ports.pop(port, None)

@@ -9,10 +9,10 @@ from collections import defaultdict
 from contextlib import suppress
 from pathlib import Path
 
-TICK = os.sysconf("SC_CLK_TCK")
+CLOCK_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 
 
-def _stat(pid: int) -> list[str] | None:
+def _read_proc_stat(pid: int) -> list[str] | None:
     try:
         text = Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -27,12 +27,12 @@ def child_pids(pid: int) -> list[int]:
     except (FileNotFoundError, ProcessLookupError):
         return []
     found = [int(word) for word in text.split()]
-    return [child for child in found if (stat := _stat(child)) and stat[0] not in "ZX"]
+    return [child for child in found if (stat := _read_proc_stat(child)) and stat[0] not in "ZX"]
 
 
 def process_tree_pids(pid: int) -> list[int]:
     """Return `pid` and all its live descendants."""
-    if not (stat := _stat(pid)) or stat[0] in "ZX":
+    if not (stat := _read_proc_stat(pid)) or stat[0] in "ZX":
         return []
     found = [pid]
     for member in found:
@@ -42,8 +42,8 @@ def process_tree_pids(pid: int) -> list[int]:
 
 def tree_cpu_seconds(pid: int) -> float:
     """Return the user and system CPU time of a process tree, excluding exited children."""
-    stats = [stat for member in process_tree_pids(pid) if (stat := _stat(member))]
-    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / TICK
+    stats = [stat for member in process_tree_pids(pid) if (stat := _read_proc_stat(member))]
+    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / CLOCK_TICKS_PER_S
 
 
 def process_cpu_seconds(pid: int) -> float:
@@ -75,7 +75,7 @@ def child_pids_by_role(supervisor: int) -> dict[str, list[int]]:
     return found
 
 
-def _kilobytes(pid: int, file: str, name: str) -> int:
+def _read_proc_kilobytes(pid: int, file: str, name: str) -> int:
     try:
         lines = Path(f"/proc/{pid}/{file}").read_text().splitlines()
     except (FileNotFoundError, ProcessLookupError):
@@ -86,18 +86,18 @@ def _kilobytes(pid: int, file: str, name: str) -> int:
 def pss_bytes(pid: int) -> int:
     """Return the proportional set size of a process tree (shared pages count once)."""
     return 1024 * sum(
-        _kilobytes(member, "smaps_rollup", "Pss") for member in process_tree_pids(pid)
+        _read_proc_kilobytes(member, "smaps_rollup", "Pss") for member in process_tree_pids(pid)
     )
 
 
 def rss_bytes(pid: int) -> int:
     """Return the resident memory of one process, including shared pages."""
-    return 1024 * _kilobytes(pid, "status", "VmRSS")
+    return 1024 * _read_proc_kilobytes(pid, "status", "VmRSS")
 
 
 def private_memory_bytes(pid: int) -> int:
     """Return the anonymous memory of one process, which is where leaks show."""
-    return 1024 * _kilobytes(pid, "status", "RssAnon")
+    return 1024 * _read_proc_kilobytes(pid, "status", "RssAnon")
 
 
 def count_open_fds(pid: int) -> int:
@@ -110,7 +110,7 @@ def count_open_fds(pid: int) -> int:
 
 def is_process_alive(pid: int) -> bool:
     """Return True if `pid` exists and is not a zombie."""
-    stat = _stat(pid)
+    stat = _read_proc_stat(pid)
     return bool(stat) and stat[0] not in "ZX"
 
 
@@ -123,10 +123,10 @@ def signal_tree(pid: int, number: int) -> list[int]:
     return members
 
 
-def kill_tree(pid: int, patience: float = 5.0) -> None:
+def kill_tree(pid: int, timeout_s: float = 5.0) -> None:
     """Send SIGKILL to `pid` and its descendants, and wait until all have exited."""
     members = signal_tree(pid, signal.SIGKILL)
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout_s
     while any(is_process_alive(member) for member in members) and time.monotonic() < deadline:
         with suppress(ChildProcessError):
             os.waitpid(pid, os.WNOHANG)

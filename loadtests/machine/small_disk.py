@@ -10,8 +10,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-FILLER: Final = "filler"
-SIZES: Final = (1 << 20, 1 << 12)
+FILLER_FILE_NAME: Final = "filler"
+FILL_CHUNK_BYTES: Final = (1 << 20, 1 << 12)
 
 
 def may_mount() -> bool:
@@ -33,9 +33,9 @@ def small_disk(folder: Path, mebibytes: int) -> Iterator[None]:
 def fill_disk(folder: Path) -> int:
     """Fill the file system completely and return the number of bytes allocated."""
     taken = 0
-    descriptor = os.open(folder / FILLER, os.O_CREAT | os.O_WRONLY)
+    descriptor = os.open(folder / FILLER_FILE_NAME, os.O_CREAT | os.O_WRONLY)
     try:
-        for size in SIZES:
+        for size in FILL_CHUNK_BYTES:
             try:
                 while True:
                     os.posix_fallocate(descriptor, taken, size)
@@ -50,4 +50,4 @@ def fill_disk(folder: Path) -> int:
 
 def free_disk_space(folder: Path) -> None:
     """Free the space allocated by `fill_disk`."""
-    (folder / FILLER).unlink()
+    (folder / FILLER_FILE_NAME).unlink()

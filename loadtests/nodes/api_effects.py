@@ -16,7 +16,7 @@ from typing import Final
 from loadtests.nodes.api_client import ApiClient
 from loadtests.nodes.servers import wait_until
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.phone import PATIENCE_S, Phone
+from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import Packet
 
 POLICY: Final = """
@@ -53,7 +53,7 @@ def routing_settings(folder: Path) -> str:
     )
 
 
-class Effects:
+class ApiEffectsScenario:
     """The scenario. `api` belongs to the first of the nodes with the given SIP addresses."""
 
     def __init__(self, api: ApiClient, nodes: Sequence[Address]) -> None:
@@ -154,7 +154,12 @@ class Effects:
         assert found == wanted, (probe.__name__, values, found, wanted)
         for peer in peers:
             has_effect = lambda: probe(peer, *values) == wanted  # noqa: B023, E731
-            assert wait_until(has_effect, PATIENCE_S, 0.25), (peer, probe.__name__, values, wanted)
+            assert wait_until(has_effect, WAIT_TIMEOUT_S, 0.25), (
+                peer,
+                probe.__name__,
+                values,
+                wanted,
+            )
             self.peer_delays.append(time.monotonic() - started)
 
     def _can_register(self, node: Address, aor: str, password: str) -> bool:
@@ -184,7 +189,7 @@ class Effects:
         call_id = Packet(invite.encode()).get("call-id")
         caller.send(invite)
         by_socket = {phone.sock: phone for phone in self.phones.values()}
-        while readable := select.select([*by_socket], [], [], PATIENCE_S)[0]:
+        while readable := select.select([*by_socket], [], [], WAIT_TIMEOUT_S)[0]:
             phone = by_socket[readable[0]]
             data, sender = phone.sock.recvfrom(65_535)
             message = Packet(data)

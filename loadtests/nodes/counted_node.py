@@ -40,21 +40,22 @@ from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.history import EventHistoryWriter
 from workers.udp import event_loop, process
 
-DIALOGS: Final = 256  # a small table, because a real server scans it once for thousands of calls
+# a small table, because a real server scans it once for thousands of calls
+DIALOG_CAPACITY: Final = 256
 AUTH_SETTINGS: Final = "cache_ttl = 86_400\nstale_seconds = 86_400\n"  # outlasts all waves
 UNUSED_CARRIER: Final = "127.0.9.251:5060"  # for calls to phones
 WORKER_ROW, TIMEKEEPER_ROW = 1, 2  # in the process table
 
 
 class CallKind(NamedTuple):
-    """What distinguishes one counted call from the others."""
+    """A type of call whose instructions are counted: its dialled prefix, set-up and policy code."""
 
     dialled_prefix: str
     setup: str = "provider"  # or "trunk", or a source of lookup.py: "sql" or "http"
     statement: str = ""  # added to the tutorial's policy
 
 
-NODE_CALLS: Final = {
+CALL_KINDS_BY_OPERATION: Final = {
     "provider-phone": CallKind(SUBSCRIBER_PREFIX),
     "provider-carrier": CallKind("+4989123"),
     "provider-hidden": CallKind("+4989123", statement="request.hide_topology()"),
@@ -72,7 +73,10 @@ class NodeBenchmark(WorkerBenchmark):
 
     def create_loop(self, folder: Path, operation: str) -> event_loop.WorkerEventLoop:
         """Create the worker and the timekeeper from a configuration file."""
-        self.kind, self.relay = NODE_CALLS[operation], counted_worker.open_socket("127.0.0.1")
+        self.kind, self.relay = (
+            CALL_KINDS_BY_OPERATION[operation],
+            counted_worker.open_socket("127.0.0.1"),
+        )
         self.lookups = Mailbox.open(1 << 16)
         self.cdr_file = folder / "cdr.jsonl"
         config = load_config(self._write_config(folder, has_media=operation == "media"))
@@ -107,7 +111,7 @@ class NodeBenchmark(WorkerBenchmark):
         timekeeper = ChildProcessContext(lambda: None, slot=TIMEKEEPER_ROW, **shared)
         self.history = EventHistoryWriter(timekeeper)
         self.dialogs = DialogMaintenance(timekeeper, self.history)
-        self.udp.loop.reading = self.udp.loop.sockets
+        self.udp.loop.sockets_being_read = self.udp.loop.sockets
         return self.udp.loop
 
     def _write_config(self, folder: Path, has_media: bool) -> Path:
@@ -116,9 +120,12 @@ class NodeBenchmark(WorkerBenchmark):
             carrier = (
                 UNUSED_CARRIER if self.kind.dialled_prefix == SUBSCRIBER_PREFIX else self.other
             )
-            sections = settings.provider_settings(carrier, DIALOGS, AUTH_SETTINGS)
+            sections = settings.provider_settings(carrier, DIALOG_CAPACITY, AUTH_SETTINGS)
         elif self.kind.setup == "trunk":
-            policy, sections = settings.trunk_policy(), settings.trunk_settings(self.other, DIALOGS)
+            policy, sections = (
+                settings.trunk_policy(),
+                settings.trunk_settings(self.other, DIALOG_CAPACITY),
+            )
         else:
             policy, sections = settings.lookup_policy(self.kind.setup, "127.0.0.1", self.other), ""
         if has_media:
@@ -139,7 +146,7 @@ class NodeBenchmark(WorkerBenchmark):
             self.exchange_datagrams([], self.phone)
             self.advance_clocks(1.0)
         # From here on, these would run once per wave instead of once per thousands of calls.
-        self.loop.each_second.clear()
+        self.loop.once_per_second_tasks.clear()
         self.loop.timeout_checks.clear()
         if self.kind.dialled_prefix != SUBSCRIBER_PREFIX:
             return
@@ -164,7 +171,9 @@ class NodeBenchmark(WorkerBenchmark):
         ).replace(self.me, self.other)
 
     def send_invites(self, turn: int) -> list[str]:
-        """Send a wave of INVITEs, answer any challenges, and return what the callee receives."""
+        """Send a batch of INVITEs, respond to digest challenges, and return what the callee
+        receives.
+        """
         invites = [self._invite(f"{turn}.{i}", 1) for i in range(self.wave)]
         challenges, arrived = self.exchange_datagrams(invites, self.phone)
         if self.kind.setup != "provider":
@@ -180,7 +189,10 @@ class NodeBenchmark(WorkerBenchmark):
         return self.exchange_datagrams(again, self.phone)[1]
 
     def _parties(self, call: str) -> tuple[str, str]:
-        """Return the Request-URI and the caller's user name for the call named "TURN.INDEX"."""
+        """Return the Request-URI and the caller's user name for a call.
+
+        `call` has the form "TURN.INDEX": the number of the batch, and of the call within it.
+        """
         index = int(call.partition(".")[2])
         caller = f"{SUBSCRIBER_PREFIX}{self.wave + index}"
         return f"sip:{self.kind.dialled_prefix}{index}@example.com", caller
@@ -203,7 +215,7 @@ class NodeBenchmark(WorkerBenchmark):
             super().run_counted_iteration()
         while self._answer_relay_commands():
             self.counter.send_client_request(ValgrindCounter.TOGGLE)
-            for fd in self.udp.engine_sockets.by_descriptor:
+            for fd in self.udp.media_relay_sockets.by_descriptor:
                 self.udp.on_socket_event(fd, select.EPOLLIN)
             self.loop.run_iteration()
             self.counter.send_client_request(ValgrindCounter.TOGGLE)

@@ -19,10 +19,10 @@ from typing import Any, Final
 
 from loadtests.machine.certificates import generate_certificate
 from loadtests.nodes import counted_worker
-from loadtests.nodes.counted_node import NODE_CALLS, NodeBenchmark
+from loadtests.nodes.counted_node import CALL_KINDS_BY_OPERATION, NodeBenchmark
 from loadtests.nodes.counted_worker import STATE_EXPIRY_S, ValgrindCounter, WorkerBenchmark
 from loadtests.phones.streaming import (
-    MODES,
+    OPERATION_BY_MODE,
     StreamTelephone,
     insecure_tls_context,
     register_all_phones,
@@ -54,12 +54,12 @@ class LoopDrivingSocket:
         self.sock, self.tick = sock, tick
         self.sendall, self.close = sock.sendall, sock.close
 
-    def recv(self, most: int) -> bytes:
+    def recv(self, max_bytes: int) -> bytes:
         """Run the server's event loops until data arrives, and return the data."""
         while True:
             self.sock.setblocking(False)
             try:
-                return self.sock.recv(most)
+                return self.sock.recv(max_bytes)
             except (BlockingIOError, ssl.SSLWantReadError):
                 self.tick()
             finally:
@@ -180,7 +180,7 @@ def run_waves(world: StreamBenchmark, mode: str, waves: int) -> None:
     for turn in range(waves + WARMUP_WAVES):
         if turn == WARMUP_WAVES:
             world.counter.send_client_request(ValgrindCounter.START)
-        MODES[mode](phones)
+        OPERATION_BY_MODE[mode](phones)
         for _ in range(3):  # same as in `WorkerBenchmark.run_call_batch`
             world.advance_clocks(STATE_EXPIRY_S if mode == "call" else 0.6)
             world.tick()
@@ -198,7 +198,7 @@ def count_instructions(operation: str, wave: int, waves: int) -> None:
         if transport not in ("tcp", "tls"):
             operation, _, fewer = operation.partition("@")
             parts = wave // int(fewer or wave)
-            kind = NodeBenchmark if operation in NODE_CALLS else WorkerBenchmark
+            kind = NodeBenchmark if operation in CALL_KINDS_BY_OPERATION else WorkerBenchmark
             world = kind(Path(name), operation, wave // parts)
             counted_worker.run_waves(world, operation, waves * parts, WARMUP_WAVES * parts)
             return

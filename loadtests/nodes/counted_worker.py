@@ -46,36 +46,40 @@ PRIVATE_ADDRESS: Final = "192.168.1.17:5062"  # the phone's private address behi
 COPIED_HEADERS: Final = re.compile("Via|Record-Route|From|To|Call-ID|CSeq")
 
 
-HIDING: Final = {  # call type -> what the policy does before routing
+TOPOLOGY_HIDING_ACTIONS: Final = {  # call type -> what the policy does before routing
     "hidden": lambda request: request.hide(call_id=True),
     "between": lambda request: request.stand_between(),
 }
-NOT_CALLS: Final = ("options", "register", "restarted", "digest", *VENDOR_REGISTERS)
+NON_CALL_OPERATIONS: Final = ("options", "register", "restarted", "digest", *VENDOR_REGISTERS)
 
 
 class ValgrindCounter:
     """Valgrind client requests, which are no-ops outside Valgrind."""
 
     TOGGLE, DUMP, START, STOP = 2, 3, 4, 5
-    _CODE = "4889f831d248c1c70348c1c70d48c1c73d48c1c7334887db4889d0c3"
+    _CLIENT_REQUEST_MACHINE_CODE = "4889f831d248c1c70348c1c70d48c1c73d48c1c7334887db4889d0c3"
 
     def __init__(self) -> None:
-        self._room = mmap.mmap(-1, 4_096, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC)
-        self._room.write(bytes.fromhex(self._CODE))
-        at = ctypes.addressof(ctypes.c_char.from_buffer(self._room))
+        self._executable_memory = mmap.mmap(
+            -1, 4_096, prot=mmap.PROT_READ | mmap.PROT_WRITE | mmap.PROT_EXEC
+        )
+        self._executable_memory.write(bytes.fromhex(self._CLIENT_REQUEST_MACHINE_CODE))
+        at = ctypes.addressof(ctypes.c_char.from_buffer(self._executable_memory))
         self._call = ctypes.CFUNCTYPE(ctypes.c_long, ctypes.c_void_p)(at)
-        self._name = ctypes.create_string_buffer(b"")  # dump name
+        self._dump_name = ctypes.create_string_buffer(b"")  # dump name
         requests = (self.TOGGLE, self.DUMP, self.START, self.STOP)
         # Built in advance, because everything after the call that starts counting is counted.
-        self._words = {each: self._asking(each) for each in requests}
-        self._at = {each: ctypes.addressof(words) for each, words in self._words.items()}
+        self._request_arguments = {each: self._build_request_arguments(each) for each in requests}
+        self._argument_addresses = {
+            each: ctypes.addressof(words) for each, words in self._request_arguments.items()
+        }
 
-    def _asking(self, request: int) -> ctypes.Array[ctypes.c_long]:
-        return (ctypes.c_long * 6)(0x43540000 + request, ctypes.addressof(self._name))
+    def _build_request_arguments(self, request: int) -> ctypes.Array[ctypes.c_long]:
+        return (ctypes.c_long * 6)(0x43540000 + request, ctypes.addressof(self._dump_name))
 
     def send_client_request(self, request: int) -> None:
         """Send a client request to Valgrind: toggle, dump, start or stop counting."""
-        self._call(self._at[request])
+        self._call(self._argument_addresses[request])
 
 
 class UnusedResolver:
@@ -100,12 +104,14 @@ class WorkerBenchmark:
 
     def create_loop(self, folder: Path, operation: str) -> event_loop.WorkerEventLoop:
         """Create a worker with the default policy and the features that `operation` needs."""
-        is_tracked = operation in ("tracked", *HIDING)
+        is_tracked = operation in ("tracked", *TOPOLOGY_HIDING_ACTIONS)
         dialogs = DialogSettings(enabled=True, capacity=2_000) if is_tracked else None
         policy = load_policy(DEFAULT_SCRIPT)
-        if operation in HIDING:
+        if operation in TOPOLOGY_HIDING_ACTIONS:
             policy = RoutingScript(
-                wrap_policy_with_topology_hiding(HIDING[operation], policy.on_request)
+                wrap_policy_with_topology_hiding(
+                    TOPOLOGY_HIDING_ACTIONS[operation], policy.on_request
+                )
             )
         worker = FakeWorker(
             *(folder, policy, (self.to,)),
@@ -126,7 +132,7 @@ class WorkerBenchmark:
         loop = event_loop.WorkerEventLoop(
             worker.core, sockets, dispatch, inbox, wake, readers, UnusedResolver()
         )
-        loop.reading = loop.sockets
+        loop.sockets_being_read = loop.sockets
         return loop
 
     def advance_clocks(self, seconds: float) -> None:
@@ -150,7 +156,7 @@ class WorkerBenchmark:
         for text in sent:
             by.sendto(text.encode(), self.server.getsockname())
         self.run_counted_iteration()
-        return _arrived(self.phone), _arrived(self.callee)
+        return _read_pending_datagrams(self.phone), _read_pending_datagrams(self.callee)
 
     def run_counted_iteration(self) -> None:
         """Run one iteration of the worker's event loop, and count its instructions."""
@@ -187,10 +193,12 @@ class WorkerBenchmark:
 
     # -- operations --------------------------------------------------------------------------------
 
-    def send_options_batch(self, turn: int) -> list[str]:
-        """Send a wave of OPTIONS keepalives and return the responses."""
+    def send_options_batch(self, batch_number: int) -> list[str]:
+        """Send a batch of OPTIONS keepalives and return the responses."""
         uri, to = f"sip:{self.to}", "<sip:ping@example.com>"
-        sent = [self.build_request("OPTIONS", uri, f"{turn}.{i}", to) for i in range(self.wave)]
+        sent = [
+            self.build_request("OPTIONS", uri, f"{batch_number}.{i}", to) for i in range(self.wave)
+        ]
         return self.exchange_datagrams(sent, self.phone)[0]
 
     def send_register_batch(
@@ -200,7 +208,7 @@ class WorkerBenchmark:
         proof: Callable[[int], str] = lambda i: "",
         call: str = "r",
     ) -> list[str]:
-        """Send a wave of REGISTERs that refresh the previous wave; return the responses."""
+        """Send a batch of REGISTERs that refresh the previous batch; return the responses."""
         sent = [
             self.build_request(
                 *(
@@ -219,7 +227,7 @@ class WorkerBenchmark:
         return self.exchange_datagrams(sent, self.phone)[0]
 
     def register_as_vendor(
-        self, make: str, cseq: int, proof: Callable[[int], str] = lambda i: ""
+        self, vendor: str, cseq: int, proof: Callable[[int], str] = lambda i: ""
     ) -> list[str]:
         """Send a wave of REGISTERs from behind NAT in one vendor's format; return the responses."""
         sent = []
@@ -233,7 +241,7 @@ class WorkerBenchmark:
                 "CALL": f"c17f3{i}",
                 "BRANCH": f"z9hG4bK{i}.{cseq}",
             }
-            text = VENDOR_REGISTERS[make].replace("@AUTH@\r\n", proof(i))
+            text = VENDOR_REGISTERS[vendor].replace("@AUTH@\r\n", proof(i))
             for name, value in known.items():
                 text = text.replace(f"@{name}@", value)
             sent.append(text)
@@ -244,7 +252,7 @@ class WorkerBenchmark:
         self.send_register_batch(1, self.other)
 
     def send_invites(self, turn: int) -> list[str]:
-        """Send a wave of INVITEs and return what the callee receives."""
+        """Send a batch of INVITEs and return what the callee receives."""
         headers = f"Contact: <sip:caller@{self.me}>\r\nContent-Type: application/sdp\r\n"
         invites = [
             self.build_request(
@@ -256,12 +264,12 @@ class WorkerBenchmark:
         ]
         return self.exchange_datagrams(invites, self.phone)[1]
 
-    def run_call_batch(self, turn: int) -> list[str]:
-        """Run a wave of complete calls, then advance time until all their state has expired."""
+    def run_call_batch(self, batch_number: int) -> list[str]:
+        """Run a batch of complete calls, then advance time until all their state has expired."""
         contact = f";tag=uas\r\nContact: <sip:uas@{self.other}>"
         rung = [
             _response(one, status, contact, body)
-            for one in self.send_invites(turn)
+            for one in self.send_invites(batch_number)
             for status, body in (("180 Ringing", ""), ("200 OK", SDP))
         ]
         taken = [one for one in self.exchange_datagrams(rung, self.callee)[0] if " 200 OK" in one]
@@ -307,11 +315,11 @@ def open_socket(host: str) -> socket.socket:
     return made
 
 
-def _arrived(one: socket.socket) -> list[str]:
+def _read_pending_datagrams(sock: socket.socket) -> list[str]:
     found = []
     while True:
         try:
-            found.append(one.recv(65_535, socket.MSG_DONTWAIT).decode())
+            found.append(sock.recv(65_535, socket.MSG_DONTWAIT).decode())
         except BlockingIOError:
             return found
 
@@ -331,7 +339,7 @@ def _response(request: str, status: str, to: str = "", body: str = "") -> str:
 
 def run_waves(world: WorkerBenchmark, operation: str, waves: int, begun: int = 2) -> None:
     """Send the warm-up batches of operations, then the batches whose instructions are counted."""
-    calls = operation not in NOT_CALLS
+    calls = operation not in NON_CALL_OPERATIONS
     uri, register = "sip:example.com", world.send_register_batch
     if operation in VENDOR_REGISTERS:
         uri = VENDOR_REGISTERS[operation].split()[1].replace("@DOMAIN@", "example.com")

@@ -17,8 +17,8 @@ from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
 from proxy.errors import SipherdError
 from workers.control.client import send_command
 
-SHIM: Final = Path(__file__).with_name("shifted_clock.c")
-PORT: Final = 7100
+CLOCK_SHIFT_SOURCE: Final = Path(__file__).with_name("shifted_clock.c")
+CLUSTER_PORT: Final = 7100
 SETTINGS: Final = """
 [node]
 id = {id}
@@ -50,7 +50,7 @@ def build_clock_shift_library(folder: Path) -> Path:
     """Compile the library that shifts the wall clock and return its path."""
     library = folder / "shifted_clock.so"
     flags = ["-O2", "-Wall", "-Wextra", "-Werror", "-shared", "-fPIC"]
-    subprocess.run(["cc", *flags, "-o", str(library), str(SHIM), "-ldl"], check=True)
+    subprocess.run(["cc", *flags, "-o", str(library), str(CLOCK_SHIFT_SOURCE), "-ldl"], check=True)
     return library
 
 
@@ -77,8 +77,8 @@ class FaultInjectionNode(Sipherd):
             address=self.host,
             capacity=capacity,
             link=link_address(self.number),
-            port=PORT,
-            peers=", ".join(f'{n} = "tcp://{link_address(n)}:{PORT}"' for n in others),
+            port=CLUSTER_PORT,
+            peers=", ".join(f'{n} = "tcp://{link_address(n)}:{CLUSTER_PORT}"' for n in others),
             keys=", ".join(f'{n} = "{keys[n][0]}"' for n in others),
             seed=str(self.number == 1).lower(),
             more=more,
@@ -168,7 +168,7 @@ def are_nodes_in_sync(nodes: list[FaultInjectionNode]) -> bool:
     return all(each.get("synced") for each in found) and len({s["digest"] for s in found}) == 1
 
 
-def wait_for_convergence(nodes: list[FaultInjectionNode], patience: float = 30.0) -> None:
+def wait_for_convergence(nodes: list[FaultInjectionNode], timeout_s: float = 30.0) -> None:
     """Wait until all nodes have the same data."""
-    if not wait_until(lambda: are_nodes_in_sync(nodes), patience, 0.1):
+    if not wait_until(lambda: are_nodes_in_sync(nodes), timeout_s, 0.1):
         raise ServerFailed(f"the nodes do not agree: {[node.cluster_status() for node in nodes]}")

@@ -11,11 +11,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from loadtests.machine.bad_links import CUT, GOOD, LinkQuality, LossyNodeLinks
+from loadtests.machine.bad_links import CUT_LINK, PERFECT_LINK, LinkQuality, LossyNodeLinks
 from loadtests.nodes.fault_nodes import FaultInjectionNode
 
 Fault = Callable[[LossyNodeLinks, list[FaultInjectionNode], float], None]
-SKEW_MS: Final = 300_000
+CLOCK_SKEW_MS: Final = 300_000
 WORKER_REPLACED_S: Final = 13.0  # hang_seconds plus a margin
 BETWEEN_KILLS_S: Final = 0.7
 
@@ -39,7 +39,7 @@ def make_packet_loss_fault(share: float, delay_ms: float = 0.0) -> Fault:
     def fault(links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float) -> None:
         links.set_quality_of_all_links(LinkQuality(share, delay_ms))
         time.sleep(seconds)
-        links.set_quality_of_all_links(GOOD)
+        links.set_quality_of_all_links(PERFECT_LINK)
 
     return fault
 
@@ -48,9 +48,9 @@ def cut_link_one_way(
     links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Drop all packets from node 1 to node 2, but not the other way."""
-    links.set_one_way_quality(1, 2, CUT)
+    links.set_one_way_quality(1, 2, CUT_LINK)
     time.sleep(seconds)
-    links.set_quality_of_all_links(GOOD)
+    links.set_quality_of_all_links(PERFECT_LINK)
 
 
 def partition_first_node(
@@ -58,18 +58,18 @@ def partition_first_node(
 ) -> None:
     """Partition node 1 from all other nodes."""
     for node in nodes[1:]:
-        links.set_quality_between_nodes(1, node.number, CUT)
+        links.set_quality_between_nodes(1, node.number, CUT_LINK)
     time.sleep(seconds)
-    links.set_quality_of_all_links(GOOD)
+    links.set_quality_of_all_links(PERFECT_LINK)
 
 
 def cut_direct_link(
     links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float
 ) -> None:
     """Cut the link between nodes 1 and 2, so that they can only communicate via node 3."""
-    links.set_quality_between_nodes(1, 2, CUT)
+    links.set_quality_between_nodes(1, 2, CUT_LINK)
     time.sleep(seconds)
-    links.set_quality_of_all_links(GOOD)
+    links.set_quality_of_all_links(PERFECT_LINK)
 
 
 def flap_first_node_links(
@@ -123,7 +123,7 @@ def make_repeated_kill_fault(kind: str) -> Fault:
                 with suppress(ProcessLookupError):
                     os.kill(chance.choice(pids), signal.SIGKILL)
                 time.sleep(BETWEEN_KILLS_S)
-        links.set_quality_of_all_links(GOOD)
+        links.set_quality_of_all_links(PERFECT_LINK)
 
     return fault
 
@@ -137,7 +137,7 @@ def kill_and_restart_supervisor(
     nodes[0].kill_everything()
     time.sleep(seconds / 2)
     nodes[0].start(30.0)
-    links.set_quality_of_all_links(GOOD)
+    links.set_quality_of_all_links(PERFECT_LINK)
 
 
 def kill_nodes_in_turn(
@@ -194,7 +194,7 @@ def inject_mixed_faults(
             LinkQuality(chance.choice((0.0, 0.1, 0.3)), chance.choice((0.0, 20.0)))
         )
         one, other = chance.sample([node.number for node in nodes], 2)
-        links.set_one_way_quality(one, other, CUT)
+        links.set_one_way_quality(one, other, CUT_LINK)
         node = chance.choice(nodes)
         kind = chance.choice(("clusterer", "udp worker", "frozen"))
         if kind == "frozen":
@@ -204,12 +204,12 @@ def inject_mixed_faults(
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         time.sleep(1.0)
-    links.set_quality_of_all_links(GOOD)
+    links.set_quality_of_all_links(PERFECT_LINK)
 
 
-KINDS: Final = ("udp worker", "clusterer", "timekeeper", "control")
+KILLED_ROLES: Final = ("udp worker", "clusterer", "timekeeper", "control")
 LARGE_CLOCK_LEAD: Final = "max_clock_lead_seconds = 600"
-ALL: Final = (
+ALL_SCENARIOS: Final = (
     ClusterFaultScenario(
         "loss-10", 2, "links lose a tenth of their packets", make_packet_loss_fault(0.1)
     ),
@@ -259,7 +259,7 @@ ALL: Final = (
             f"kill -9 of each {kind}",
             make_repeated_kill_fault(kind),
         )
-        for kind in KINDS
+        for kind in KILLED_ROLES
     ),
     ClusterFaultScenario(
         "kill-supervisor", 2, "kill -9 of a supervisor", kill_and_restart_supervisor
@@ -274,20 +274,24 @@ ALL: Final = (
         "emptied-node", 2, "a node and its tables are lost", restart_node_without_tables
     ),
     ClusterFaultScenario(
-        "clock-ahead", 2, "a clock 300 s ahead, then right", make_clock_jump_fault(SKEW_MS), False
+        "clock-ahead",
+        2,
+        "a clock 300 s ahead, then right",
+        make_clock_jump_fault(CLOCK_SKEW_MS),
+        False,
     ),
     ClusterFaultScenario(
         "clock-behind",
         2,
         "a clock 300 s behind, then right",
-        make_clock_jump_fault(-SKEW_MS),
+        make_clock_jump_fault(-CLOCK_SKEW_MS),
         False,
     ),
     ClusterFaultScenario(
         "skew-ahead",
         2,
         "300 s ahead for good, 600 s allowed, and a partition",
-        make_clock_skew_fault(SKEW_MS),
+        make_clock_skew_fault(CLOCK_SKEW_MS),
         False,
         LARGE_CLOCK_LEAD,
     ),
@@ -295,10 +299,10 @@ ALL: Final = (
         "skew-behind",
         2,
         "300 s behind for good, 600 s allowed, and a partition",
-        make_clock_skew_fault(-SKEW_MS),
+        make_clock_skew_fault(-CLOCK_SKEW_MS),
         False,
         LARGE_CLOCK_LEAD,
     ),
     ClusterFaultScenario("everything", 3, "loss, cuts, kills, frozen nodes", inject_mixed_faults),
 )
-SCENARIOS: Final = {each.name: each for each in ALL}
+SCENARIOS: Final = {each.name: each for each in ALL_SCENARIOS}

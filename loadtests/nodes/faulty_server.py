@@ -35,7 +35,7 @@ from workers.tables.location import LOCATION_FILE
 
 RETRANSMIT_S: Final = 0.1
 TIMEOUT_S: Final = 8.0
-_numbers = itertools.count(1)
+_unique_ids = itertools.count(1)
 
 
 class PhonePair:
@@ -50,10 +50,10 @@ class PhonePair:
         self.caller.sock.close()
         self.callee.sock.close()
 
-    def send_request(self, text: str, patience_s: float = TIMEOUT_S) -> Packet | None:
+    def send_request(self, text: str, timeout_s: float = TIMEOUT_S) -> Packet | None:
         """Retransmit a request until its final response arrives; return None on timeout."""
         asked = Packet(text.encode())
-        deadline = time.monotonic() + patience_s
+        deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             self.caller.send(text)
             again_at = time.monotonic() + RETRANSMIT_S
@@ -82,7 +82,7 @@ class PhonePair:
         address = f"<sip:{user}@{DOMAIN}>"
         names = (f"{address};tag={user}", address)
         contact = f"Contact: <sip:{user}@{self.callee.address}>\r\nExpires: {expires}\r\n"
-        call = (f"register-{user}", next(_numbers))
+        call = (f"register-{user}", next(_unique_ids))
         text = build_request(self.caller, "REGISTER", f"sip:{DOMAIN}", *call, *names, contact)
         status = self._status(text)
         if status != 200:
@@ -117,10 +117,10 @@ class PhonePair:
 
 
 WORKERS: Final = 2
-RECOVERY_S: Final = 45.0  # 32 s timers may have to expire before an old worker exits
-UP_S: Final = 20.0
+RECOVERY_TIMEOUT_S: Final = 45.0  # 32 s timers may have to expire before an old worker exits
+START_TIMEOUT_S: Final = 20.0
 MAX_CRASHES: Final = 3  # crashes per server; with more in quick succession, respawning is throttled
-PROBES: Final = 4
+OPTIONS_PROBE_COUNT: Final = 4
 COMMAND_TIMEOUT_S: Final = 5.0  # control command timeout
 # users registered once and never changed
 INITIAL_USERS: Final = [f"before{number}" for number in range(10)]
@@ -132,7 +132,7 @@ cdr_file = "{folder}/cdr.jsonl"
 [log]
 level = "info"
 """
-SQLITE: Final = """
+SQLITE_SETTINGS: Final = """
 [storage]
 urls = ["sqlite:///{folder}/sipherd.db"]
 mode = "single-instance-sql-write-through"
@@ -140,7 +140,7 @@ wait_seconds = 2
 """
 _PROBLEM_LINE: Final = re.compile(r"^\S+Z (error|warning) ", re.MULTILINE)
 _CRASH_LINE: Final = re.compile(r": process (replaced|ended) ")
-_TRACE: Final = "Traceback (most recent call last)"
+_TRACEBACK_HEADER: Final = "Traceback (most recent call last)"
 _INTERPRETER_TRACEBACKS: Final = (
     "Exception ignored in",  # printed by the interpreter at a fork, which then continues
     "SystemError: error return without exception set",  # when compiling runs out of memory
@@ -164,54 +164,66 @@ class FaultBench:
     def __init__(
         self, faults: SyscallFaultInjector, starter: ForkServerClient, folder: Path
     ) -> None:
-        self.faults, self._starter, self._folder = faults, starter, folder
+        self.faults, self._fork_server, self._folder = faults, starter, folder
         self.port = free_port()
         self.server: WarmSipherd | None = None
-        self.booth = PhonePair(("127.0.0.1", self.port))
+        self.phone_pair = PhonePair(("127.0.0.1", self.port))
         self.stored = False
-        self._deaths = 0
-        self._mark = 0
-        self._number = 0
-        self._kept: Path | None = None
+        self._crash_count = 0
+        self._log_offset = 0
+        self._server_count = 0
+        self._killed_runtime_dir: Path | None = None
 
     # -- servers -----------------------------------------------------------------------------------
 
-    def new_server(self, stored: bool = False, kept: Path | None = None) -> WarmSipherd:
+    def new_server(
+        self, uses_database: bool = False, old_runtime_dir: Path | None = None
+    ) -> WarmSipherd:
         """Create an unstarted server in a new directory, optionally with existing tables."""
         self.discard_server()
-        self._number += 1
-        folder = self._folder / str(self._number)
+        self._server_count += 1
+        folder = self._folder / str(self._server_count)
         folder.mkdir()
-        settings = (SETTINGS + (SQLITE if stored else "")).format(folder=folder)
-        if stored:
+        settings = (SETTINGS + (SQLITE_SETTINGS if uses_database else "")).format(folder=folder)
+        if uses_database:
             create_tables(f"sqlite:///{folder}/sipherd.db")
-        self.server = WarmSipherd(self._starter, folder, settings, self.port)
-        if kept is not None:
-            shutil.copytree(kept, self.server.runtime_dir, dirs_exist_ok=True)
-        self.stored, self._deaths, self._mark = stored, 0, 0
-        self.booth.registered = dict.fromkeys(INITIAL_USERS, True) if kept is not None else {}
+        self.server = WarmSipherd(self._fork_server, folder, settings, self.port)
+        if old_runtime_dir is not None:
+            shutil.copytree(old_runtime_dir, self.server.runtime_dir, dirs_exist_ok=True)
+        self.stored, self._crash_count, self._log_offset = uses_database, 0, 0
+        self.phone_pair.registered = (
+            dict.fromkeys(INITIAL_USERS, True) if old_runtime_dir is not None else {}
+        )
         return self.server
 
-    def ensure_running(self, stored: bool) -> WarmSipherd:
+    def ensure_running(self, uses_database: bool) -> WarmSipherd:
         """Return a running server with some registered users, starting one if needed."""
-        if self.server is not None and self.stored == stored and self._deaths <= MAX_CRASHES:
+        if (
+            self.server is not None
+            and self.stored == uses_database
+            and self._crash_count <= MAX_CRASHES
+        ):
             return self.server
-        server = self.new_server(stored)
+        server = self.new_server(uses_database)
         server.start_without_waiting()
-        assert server.wait_until_running(UP_S), server.log
+        assert server.wait_until_running(START_TIMEOUT_S), server.log
         for user in INITIAL_USERS:
-            assert self.booth.register(user) == 200, server.log
+            assert self.phone_pair.register(user) == 200, server.log
         return server
 
     def killed_server_files(self) -> Path:
         """Return the runtime directory of a server that was killed with users registered."""
-        if self._kept is None:
-            server = self.ensure_running(stored=False)
+        if self._killed_runtime_dir is None:
+            server = self.ensure_running(uses_database=False)
             server.kill_supervisor()
-            self._kept = self._folder / "kept"
-            shutil.copytree(server.runtime_dir, self._kept, ignore=shutil.ignore_patterns("*.sock"))
+            self._killed_runtime_dir = self._folder / "kept"
+            shutil.copytree(
+                server.runtime_dir,
+                self._killed_runtime_dir,
+                ignore=shutil.ignore_patterns("*.sock"),
+            )
             self.discard_server()
-        return self._kept
+        return self._killed_runtime_dir
 
     def discard_server(self) -> None:
         """Kill the current server and delete its directory."""
@@ -232,11 +244,11 @@ class FaultBench:
 
     def mark_log_position(self) -> None:
         """Remember the current end of the log as the start of the next scenario."""
-        self._mark = len(self.current_server.log)
+        self._log_offset = len(self.current_server.log)
 
     def log_since_mark(self) -> str:
         """Return the log written since `mark_log_position`."""
-        return self.current_server.log[self._mark :]
+        return self.current_server.log[self._log_offset :]
 
     def child_pids_by_title(self) -> dict[str, int]:
         """Return the PIDs of the supervisor's children by process title."""
@@ -292,11 +304,11 @@ class FaultBench:
         if outcome.refused and not _PROBLEM_LINE.search(self.current_server.log):
             outcome.problems.append("something was not done, and no line says why")
         outcome.deaths = deaths
-        self._deaths += deaths
+        self._crash_count += deaths
         outcome.log = self.log_since_mark().splitlines()
 
     def _service_problems(self) -> list[str]:
-        deadline = time.monotonic() + RECOVERY_S
+        deadline = time.monotonic() + RECOVERY_TIMEOUT_S
         while not self.has_all_processes():
             if time.monotonic() > deadline:
                 return [f"not all processes are there: {sorted(self.child_pids_by_title())}"]
@@ -304,10 +316,10 @@ class FaultBench:
                 return [f"the server ended with status {self.current_server.exit_status}"]
             time.sleep(0.01)
         problems = []
-        statuses = [self.booth.send_options() for _ in range(PROBES)]
+        statuses = [self.phone_pair.send_options() for _ in range(OPTIONS_PROBE_COUNT)]
         if set(statuses) != {200}:
             problems.append(f"OPTIONS were answered {statuses}")
-        while (status := self.booth.register("probe")) != 200:
+        while (status := self.phone_pair.register("probe")) != 200:
             if time.monotonic() > deadline:
                 return [*problems, f"REGISTER was answered {status}"]
         return problems + self._table_problems(deadline)
@@ -319,7 +331,7 @@ class FaultBench:
         if faults := check_table_file(str(table)).errors:
             problems.append(f"{table.name}: {faults}")
         bad = [path.name for path in table.parent.glob("*.bad-*")]
-        if bad and self.booth.registered.keys() >= {*INITIAL_USERS}:
+        if bad and self.phone_pair.registered.keys() >= {*INITIAL_USERS}:
             problems.append(f"put aside: {bad}")
         # the control process may crash late
         while (answer := self.run_control_command("ul_dump", {})) is None:
@@ -327,7 +339,7 @@ class FaultBench:
                 return [*problems, "ul_dump is not answered"]
         dump = answer["Domains"][0]["AORs"]
         shown = {row["AOR"].partition("@")[0] for row in dump if row["Contacts"]}
-        for user, there in self.booth.registered.items():
+        for user, there in self.phone_pair.registered.items():
             if there != (user in shown):
                 problems.append(f"{user}@{DOMAIN} should be {'there' if there else 'gone'}")
         return problems
@@ -349,4 +361,4 @@ class FaultBench:
 
 def has_traceback(text: str) -> bool:
     """Return True if the log contains an uncaught exception from sipherd's own code."""
-    return text.count(_TRACE) > sum(map(text.count, _INTERPRETER_TRACEBACKS))
+    return text.count(_TRACEBACK_HEADER) > sum(map(text.count, _INTERPRETER_TRACEBACKS))

@@ -8,9 +8,9 @@ from typing import Final
 from loadtests.machine.namespaces import VIRTUAL_IP
 from loadtests.nodes.servers import ROOT
 
-SHIPPED: Final = ROOT / "conf" / "failover" / "keepalived.conf"
+SHIPPED_CONFIG_PATH: Final = ROOT / "conf" / "failover" / "keepalived.conf"
 # Mimics a pip installation that systemd restarts.
-SERVICES: Final = """
+BOOT_SCRIPT_TEMPLATE: Final = """
 mount -t tmpfs opt /opt
 mkdir -p /opt/sipherd/bin /opt/sipherd/share /run/sipherd
 ln -s {binary} /opt/sipherd/bin/sipherd
@@ -27,12 +27,12 @@ keepalived --dont-fork --log-console --use-file /run/sipherd/keepalived.conf &
 
 def build_boot_script(binary: Path) -> str:
     """Return the script that starts a host's services at boot."""
-    return SERVICES.format(binary=binary, failover=SHIPPED.parent)
+    return BOOT_SCRIPT_TEMPLATE.format(binary=binary, failover=SHIPPED_CONFIG_PATH.parent)
 
 
 def build_keepalived_config(virtual: str = VIRTUAL_IP, router: int = 77) -> str:
     """Return the shipped keepalived configuration with the test's virtual IP and router ID."""
-    text = SHIPPED.read_text()
+    text = SHIPPED_CONFIG_PATH.read_text()
     for shipped, here in (
         ("10.0.0.10", virtual),
         ("virtual_router_id 77", f"virtual_router_id {router}"),

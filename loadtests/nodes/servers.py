@@ -25,9 +25,9 @@ ROOT = Path(__file__).resolve().parents[2]
 DOMAIN = "example.com"
 NO_LOAD_SHEDDING = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
 DRAIN_S = 1  # do not wait for transactions left over from a run
-RUNNING = " running udp="
+RUNNING_LOG_MARKER = " running udp="
 ALL_UP_S = 5.0  # counted from the first worker's response
-_probes = itertools.count()
+_ping_ids = itertools.count()
 
 
 class ServerFailed(Exception):
@@ -48,7 +48,7 @@ def options_ping(host: str, port: int, timeout: float = 0.25) -> bool:
             sock.settimeout(timeout)
             sock.bind(("::1" if ":" in host else "127.0.0.1", own))
             sock.connect((host, port))
-            sock.send(_options(hostport(*sock.getsockname()[:2])))
+            sock.send(_build_options_request(hostport(*sock.getsockname()[:2])))
             return sock.recv(4096).startswith(b"SIP/2.0 200")
     except OSError:  # connection refused or timeout
         return False
@@ -56,9 +56,9 @@ def options_ping(host: str, port: int, timeout: float = 0.25) -> bool:
         release_port(own)
 
 
-def _options(name: str) -> bytes:
+def _build_options_request(name: str) -> bytes:
     """Build a unique OPTIONS request with `name` as its Via address."""
-    probe = f"ready-{os.getpid()}-{next(_probes)}"
+    probe = f"ready-{os.getpid()}-{next(_ping_ids)}"
     return (
         f"OPTIONS sip:{DOMAIN} SIP/2.0\r\n"
         f"Via: SIP/2.0/UDP {name};branch=z9hG4bK{probe};rport\r\n"
@@ -135,17 +135,17 @@ class Server:
                     raise ServerFailed(f"{self.name} does not answer:\n{self.log[-4000:]}")
                 time.sleep(0.005)
 
-    def stop(self, patience: float = 15.0) -> int:
+    def stop(self, timeout_s: float = 15.0) -> int:
         """Send SIGTERM and return the exit status; on timeout, kill and raise ServerFailed."""
         if self.process is None:
             return 0
         self.process.terminate()
         try:
-            return self.process.wait(patience)
+            return self.process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             processes.kill_tree(self.pid)
             self.process.wait()
-            raise ServerFailed(f"{self.name} did not end {patience:.0f} s after SIGTERM") from None
+            raise ServerFailed(f"{self.name} did not end {timeout_s:.0f} s after SIGTERM") from None
         finally:
             self.process = None
 
@@ -217,10 +217,10 @@ class Sipherd(Server):
 
     def start(self, patience: float = 60.0) -> float:
         """Start the server and also wait until its log reports that all processes are up."""
-        before = self.log.count(RUNNING)
+        before = self.log.count(RUNNING_LOG_MARKER)
         took = super().start(patience)
         deadline = time.monotonic() + ALL_UP_S
-        while self.log.count(RUNNING) == before and time.monotonic() < deadline:
+        while self.log.count(RUNNING_LOG_MARKER) == before and time.monotonic() < deadline:
             time.sleep(0.005)
         return took
 
@@ -341,9 +341,9 @@ def wait_for(check: Callable[[], Any], timeout_s: float = 30.0) -> Any:
     return value
 
 
-def wait_until(condition: Any, patience: float = 5.0, step: float = 0.02) -> bool:
-    """Poll `condition()`; return True once it holds, or False after `patience` seconds."""
-    deadline = time.monotonic() + patience
+def wait_until(condition: Any, timeout_s: float = 5.0, step: float = 0.02) -> bool:
+    """Poll `condition()`; return True once it holds, or False after `timeout_s` seconds."""
+    deadline = time.monotonic() + timeout_s
     while not condition():
         if time.monotonic() > deadline:
             return False

@@ -36,7 +36,7 @@ from loadtests.nodes.servers import ROOT, ServerFailed, Sipherd, wait_for
 from workers.control.client import send_command
 from workers.system.pure_python import select_compiled_or_source
 
-PATIENCE_S = 30.0  # generous, because the machine may be busy
+WAIT_TIMEOUT_S = 30.0  # generous, because the machine may be busy
 START_S = 90.0  # a program may have to be compiled first
 
 
@@ -72,20 +72,20 @@ def main() -> None:
         print(answer, flush=True)
 
 
-def run_in_child(asked: dict[str, Any]) -> None:
+def run_in_child(request: dict[str, Any]) -> None:
     """Run the requested program in this forked process. Never returns."""
     status = 1
     try:
-        log = os.open(asked["log"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+        log = os.open(request["log"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         nothing = os.open(os.devnull, os.O_RDONLY)
         for there, here in ((nothing, 0), (log, 1), (log, 2)):
             os.dup2(there, here)
         os.closerange(3, max(log, nothing) + 1)
-        if asked["environment"] is not None:
+        if request["environment"] is not None:
             os.environ.clear()
-            os.environ.update(asked["environment"])
-        select_fault_targets(asked["who"])
-        status = run_python_command(asked["words"])
+            os.environ.update(request["environment"])
+        select_fault_targets(request["who"])
+        status = run_python_command(request["words"])
     except SystemExit as end:
         status = end.code if isinstance(end.code, int) else 1
     except BaseException:  # noqa: BLE001 - the caller sees it by the status and in the log
@@ -94,26 +94,26 @@ def run_in_child(asked: dict[str, Any]) -> None:
         os._exit(status)
 
 
-def run_python_command(words: list[str]) -> int:
+def run_python_command(argv: list[str]) -> int:
     """Run the equivalent of `python WORD…`; `-m workers` uses the preloaded modules."""
-    sys.orig_argv = [sys.executable, *words]
-    if words[:2] == ["-m", "workers"]:
+    sys.orig_argv = [sys.executable, *argv]
+    if argv[:2] == ["-m", "workers"]:
         from workers import cli
 
-        sys.argv = ["sipherd", *words[2:]]
+        sys.argv = ["sipherd", *argv[2:]]
         cli.main()
     else:
-        sys.argv = words
-        runpy.run_path(words[0], run_name="__main__")
+        sys.argv = argv
+        runpy.run_path(argv[0], run_name="__main__")
     return 0
 
 
-def select_fault_targets(who: str) -> None:
+def select_fault_targets(fault_target: str) -> None:
     """Apply injected faults to this process ("itself") or to its "children"."""
     pid = os.getpid()
     chosen = {"itself": (pid, pid), "children": (pid + 1, call_faults.MAX_PID)}
-    if who:
-        call_faults.target_pids(os.environ["FAILING_CALLS_FILE"], chosen[who])
+    if fault_target:
+        call_faults.target_pids(os.environ["FAILING_CALLS_FILE"], chosen[fault_target])
 
 
 class ForkServerProcess:
@@ -122,8 +122,8 @@ class ForkServerProcess:
     def __init__(self, starter: ForkServerClient, pid: int) -> None:
         self.pid = pid
         self.returncode: int | None = None
-        self._starter = starter
-        self._fd = os.pidfd_open(pid)
+        self._fork_server = starter
+        self._pidfd = os.pidfd_open(pid)
 
     def poll(self) -> int | None:
         """Return the exit status, or None while the process is running."""
@@ -136,13 +136,13 @@ class ForkServerProcess:
             raise subprocess.TimeoutExpired(f"process {self.pid}", timeout or 0.0)
         return status
 
-    def _wait_for_exit(self, patience_s: float | None) -> int | None:
+    def _wait_for_exit(self, timeout_s: float | None) -> int | None:
         if self.returncode is None:
             end = select.poll()
-            end.register(self._fd, select.POLLIN)
-            if end.poll(None if patience_s is None else 1e3 * patience_s):
-                self.returncode = self._starter.send_request({"ended": self.pid})
-                os.close(self._fd)
+            end.register(self._pidfd, select.POLLIN)
+            if end.poll(None if timeout_s is None else 1e3 * timeout_s):
+                self.returncode = self._fork_server.send_request({"ended": self.pid})
+                os.close(self._pidfd)
         return self.returncode
 
     def send_signal(self, number: int) -> None:
@@ -172,7 +172,7 @@ class ForkServerClient:
         )
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._to, self._from = self._process.stdin, self._process.stdout
+        self._request_pipe, self._response_pipe = self._process.stdin, self._process.stdout
 
     def start(
         self,
@@ -191,15 +191,15 @@ class ForkServerClient:
 
     def send_request(self, asked: Mapping[str, object]) -> int:
         """Send a request to the fork server and return its integer result."""
-        self._to.write(json.dumps(asked).encode() + b"\n")
-        self._to.flush()
-        return int(self._from.readline())
+        self._request_pipe.write(json.dumps(asked).encode() + b"\n")
+        self._request_pipe.flush()
+        return int(self._response_pipe.readline())
 
     def close(self) -> None:
         """Stop the fork server. The programs it started should have exited already."""
-        self._to.close()
+        self._request_pipe.close()
         self._process.wait(10)
-        self._from.close()
+        self._response_pipe.close()
 
 
 @functools.cache
@@ -255,7 +255,7 @@ class WarmServer:
         assert self.process is not None
         return self.process.poll()
 
-    def wait(self, timeout_s: float = PATIENCE_S) -> int:
+    def wait(self, timeout_s: float = WAIT_TIMEOUT_S) -> int:
         """Wait for the server to exit and return its exit status."""
         assert self.process is not None
         return self.process.wait(timeout_s)
@@ -297,32 +297,34 @@ class WarmSipherd(Sipherd):
         self, starter: ForkServerClient, directory: Path, settings: str, port: int
     ) -> None:
         super().__init__(directory, port=port, capacity=1_000, settings=settings)
-        self._starter = starter
-        self.warm: ForkServerProcess | None = None
+        self._fork_server = starter
+        self.forked_process: ForkServerProcess | None = None
 
     @property
     def pid(self) -> int:
         """The supervisor's PID, or 0 before the start."""
-        return self.warm.pid if self.warm else 0
+        return self.forked_process.pid if self.forked_process else 0
 
     @property
     def exit_status(self) -> int | None:
         """The exit status, or None if no exit has been detected yet."""
-        return self.warm.returncode if self.warm else None
+        return self.forked_process.returncode if self.forked_process else None
 
     def start_without_waiting(self, who: str = "") -> None:
         """Start the server without waiting for it."""
-        self.warm = self._starter.start(self.command()[1:], self.log_path, who=who)
+        self.forked_process = self._fork_server.start(self.command()[1:], self.log_path, who=who)
 
-    def has_ended(self, patience_s: float = 0.0) -> bool:
-        """Return True if the server has exited or exits within `patience_s`."""
+    def has_ended(self, timeout_s: float = 0.0) -> bool:
+        """Return True if the server has exited or exits within `timeout_s`."""
         with suppress(subprocess.TimeoutExpired):
-            return self.warm is not None and self.warm.wait(patience_s) is not None
+            return (
+                self.forked_process is not None and self.forked_process.wait(timeout_s) is not None
+            )
         return False
 
-    def wait_until_running(self, patience_s: float) -> bool:
+    def wait_until_running(self, timeout_s: float) -> bool:
         """Wait until the server is running; return False if it exits or times out."""
-        deadline = time.monotonic() + patience_s
+        deadline = time.monotonic() + timeout_s
         while f"supervisor[{self.pid}]: running" not in self.log:
             if self.has_ended() or time.monotonic() > deadline:
                 return False
@@ -331,15 +333,15 @@ class WarmSipherd(Sipherd):
 
     def signal(self, number: int) -> None:
         """Send a signal to the supervisor."""
-        if self.warm is not None:
-            self.warm.send_signal(number)
+        if self.forked_process is not None:
+            self.forked_process.send_signal(number)
 
-    def terminate_and_wait(self, patience_s: float = 20.0) -> int:
+    def terminate_and_wait(self, timeout_s: float = 20.0) -> int:
         """Send SIGTERM and return the exit status; raise ServerFailed on timeout."""
         self.signal(signal.SIGTERM)
-        if not self.has_ended(patience_s):
+        if not self.has_ended(timeout_s):
             self.kill_supervisor()
-            raise ServerFailed(f"no end {patience_s:.0f} s after SIGTERM")
+            raise ServerFailed(f"no end {timeout_s:.0f} s after SIGTERM")
         assert self.exit_status is not None
         return self.exit_status
 

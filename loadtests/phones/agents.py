@@ -30,7 +30,7 @@ from loadtests.phones.wire import (
 )
 
 MAX_RETRIES = 20  # consecutive REGISTER retries, for example after 503
-_numbers = itertools.count(1)
+_unique_ids = itertools.count(1)
 
 
 @dataclass
@@ -50,11 +50,11 @@ class TrafficCounters:
     failures: list[str] = field(default_factory=list)
 
 
-def respond_in_dialog(line: SharedPhoneSocket, packet: Packet, is_up: bool) -> None:
+def respond_in_dialog(phone_socket: SharedPhoneSocket, packet: Packet, is_up: bool) -> None:
     """Respond to a request with 200 if its call is up, otherwise with 481."""
     if not packet.status and packet.method != "ACK":
         status, body = "200 OK" if is_up else "481 No Such Call", SDP * (packet.method == "INVITE")
-        line.send(build_response(line, packet, status, packet.get("call-id"), body))
+        phone_socket.send(build_response(phone_socket, packet, status, packet.get("call-id"), body))
 
 
 class Registrant:
@@ -66,26 +66,31 @@ class Registrant:
     def __init__(
         self,
         user: str,
-        line: SharedPhoneSocket,
-        tally: TrafficCounters,
+        phone_socket: SharedPhoneSocket,
+        counters: TrafficCounters,
         retries_on_timeout: bool = False,
         login: Credentials | None = None,
         domain: str = DOMAIN,
     ) -> None:
         self.retries_on_timeout, self.login = retries_on_timeout, login or Credentials(user, "")
-        self.user, self.line, self.tally, self.domain = user, line, tally, domain
+        self.user, self.phone_socket, self.counters, self.domain = (
+            user,
+            phone_socket,
+            counters,
+            domain,
+        )
         self.bound: bool | None = False  # None: unknown, the last REGISTER failed
         self.restart()
 
     def restart(self) -> None:
         """Simulate a reboot: use a new Call-ID and reset the CSeq and the challenge."""
-        self.call_id = f"reg-{self.user}-{next(_numbers)}@{self.line.address}"
+        self.call_id = f"reg-{self.user}-{next(_unique_ids)}@{self.phone_socket.address}"
         self.cseq = 0
         self.login.challenge = {}
 
     @property
     def contact(self) -> str:
-        return f"sip:{self.user}@{self.line.address}"
+        return f"sip:{self.user}@{self.phone_socket.address}"
 
     async def register(self, expires: int) -> None:
         """Register, retrying as needed, and set `bound` to the state that the 200 confirms.
@@ -95,31 +100,31 @@ class Registrant:
         answer = await self.send_register(expires)
         for _ in range(MAX_RETRIES):
             if answer is not None and answer.status == 503:
-                self.tally.retries_after_503 += 1
+                self.counters.retries_after_503 += 1
                 await asyncio.sleep(float(answer.get("retry-after") or T2))
             elif answer is None and self.retries_on_timeout:
-                self.tally.unanswered += 1
+                self.counters.unanswered += 1
             else:
                 break
             answer = await self.send_register(expires)
         if answer is None or answer.status != 200:
             self.bound = None
             what = answer.first if answer else "no answer"
-            self.tally.failures.append(f"REGISTER {self.call_id} {self.cseq}: {what}")
+            self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: {what}")
             return
         listed = any(self.contact in value for value in answer.all("contact"))
         if listed != (expires > 0):
-            self.tally.failures.append(f"REGISTER {self.call_id} {self.cseq}: wrong 200")
+            self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: wrong 200")
         self.bound = expires > 0
         if expires:
-            self.tally.registered += 1
+            self.counters.registered += 1
         else:
-            self.tally.unregistered += 1
+            self.counters.unregistered += 1
 
     async def send_register(
         self,
         expires: int,
-        patience: float = TRANSACTION_TIMEOUT_S,
+        timeout_s: float = TRANSACTION_TIMEOUT_S,
         to: tuple[str, int] | None = None,
     ) -> Packet | None:
         """Send a REGISTER, again with credentials if challenged; return the final response."""
@@ -130,10 +135,12 @@ class Registrant:
             extra += self.login.authorization_header("REGISTER", uri, f"{self.cseq}")
             call = (self.call_id, self.cseq, f"{address};tag={self.user}", address)
             inquiry = UacTransaction(
-                self.line, build_request(self.line, "REGISTER", uri, *call, extra), to
+                self.phone_socket,
+                build_request(self.phone_socket, "REGISTER", uri, *call, extra),
+                to,
             )
-            answer = await inquiry.send_and_await_final(patience)
-            self.tally.repeated += inquiry.repeated
+            answer = await inquiry.send_and_await_final(timeout_s)
+            self.counters.repeated += inquiry.repeated
             if is_last or answer is None or not self.login.store_challenge(answer):
                 break
         return answer
@@ -160,12 +167,12 @@ class Callee:
     accepted_bye_statuses: tuple[int, ...] = (200,)  # acceptable statuses for the callee's BYE
 
     def __init__(
-        self, line: SharedPhoneSocket, tally: TrafficCounters, chance: random.Random
+        self, phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random
     ) -> None:
-        self.line, self.tally, self.chance = line, tally, chance
+        self.phone_socket, self.counters, self.rng = phone_socket, counters, rng
         self.calls: dict[str, IncomingCall] = {}
         self.tasks: set[asyncio.Task[None]] = set()
-        line.default_handler = self.handle
+        phone_socket.default_handler = self.handle
 
     def handle(self, packet: Packet) -> None:
         """Handle an incoming request or a retransmitted response."""
@@ -174,7 +181,7 @@ class Callee:
             self.on_invite(packet, call)
             return
         is_over = call is not None and call.over.is_set()
-        respond_in_dialog(self.line, packet, not (packet.method == "OPTIONS" and is_over))
+        respond_in_dialog(self.phone_socket, packet, not (packet.method == "OPTIONS" and is_over))
         if call is None or packet.status:
             return
         if packet.method == "ACK":
@@ -192,28 +199,30 @@ class Callee:
             if call.kind != "cancel":
                 self.spawn_task(self.answer_or_reject(call))
         else:
-            self.tally.merged += packet.branch != call.invite.branch
+            self.counters.merged += packet.branch != call.invite.branch
             if call.last_response:
-                self.line.send(call.last_response)
+                self.phone_socket.send(call.last_response)
 
     def ring(self, call: IncomingCall) -> None:
-        call.last_response = build_response(self.line, call.invite, "180 Ringing", call.id)
-        self.line.send(call.last_response)
+        call.last_response = build_response(self.phone_socket, call.invite, "180 Ringing", call.id)
+        self.phone_socket.send(call.last_response)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         """Answer an incoming call or reject it as busy.
 
         The caller selects the behaviour through the first word of the Call-ID.
         """
-        await asyncio.sleep(self.chance.uniform(0.02, 0.6))
+        await asyncio.sleep(self.rng.uniform(0.02, 0.6))
         await self.send_final_response(call, "486 Busy Here" if call.kind == "busy" else "200 OK")
 
     async def send_final_response(self, call: IncomingCall, status: str = "200 OK") -> None:
         """Send a final response and retransmit it until the ACK arrives (timers G and H)."""
         body = SDP if status.startswith("2") else ""
-        call.last_response = final = build_response(self.line, call.invite, status, call.id, body)
+        call.last_response = final = build_response(
+            self.phone_socket, call.invite, status, call.id, body
+        )
         timers = RetransmissionTimers(time.monotonic())
-        self.line.send(final)
+        self.phone_socket.send(final)
         while not timers.has_timed_out(now := time.monotonic()):
             try:
                 async with asyncio.timeout(timers.next_event_time() - now):
@@ -221,9 +230,9 @@ class Callee:
                 return
             except TimeoutError:
                 if timers.advance_if_retransmit_due(time.monotonic()):
-                    self.tally.repeated += 1
-                    self.line.send(final)
-        self.tally.failures.append(f"callee {call.id}: no ACK for {status}")
+                    self.counters.repeated += 1
+                    self.phone_socket.send(final)
+        self.counters.failures.append(f"callee {call.id}: no ACK for {status}")
 
     def spawn_task(self, what: Coroutine[Any, Any, None]) -> None:
         task = asyncio.ensure_future(what)
@@ -232,12 +241,12 @@ class Callee:
 
     async def hang_up(self, call: IncomingCall) -> None:
         """Send the callee's BYE along the route set. It may cross the caller's BYE."""
-        text = Dialog.for_callee(call.invite, call.id).request(self.line, "BYE")
-        answer = await UacTransaction(self.line, text).send_and_await_final()
+        text = Dialog.for_callee(call.invite, call.id).request(self.phone_socket, "BYE")
+        answer = await UacTransaction(self.phone_socket, text).send_and_await_final()
         if not call.over.is_set() and (
             answer is None or answer.status not in self.accepted_bye_statuses
         ):
-            self.tally.failures.append(f"callee {call.id}: BYE: {answer and answer.first}")
+            self.counters.failures.append(f"callee {call.id}: BYE: {answer and answer.first}")
 
 
 class OutgoingCall:
@@ -248,43 +257,54 @@ class OutgoingCall:
 
     def __init__(
         self,
-        line: SharedPhoneSocket,
+        phone_socket: SharedPhoneSocket,
         user: str,
         kind: str,
-        tally: TrafficCounters,
-        chance: random.Random,
+        counters: TrafficCounters,
+        rng: random.Random,
         login: Credentials | None = None,
         domain: str = DOMAIN,
     ) -> None:
-        self.line, self.user, self.kind, self.tally, self.chance = line, user, kind, tally, chance
+        self.phone_socket, self.user, self.kind, self.counters, self.rng = (
+            phone_socket,
+            user,
+            kind,
+            counters,
+            rng,
+        )
         self.login = login or Credentials("caller", "")
-        self.call_id = f"{kind}-{next(_numbers)}@{line.address}"
-        uri, us = f"sip:{user}@{domain}", f"<sip:{self.login.user}@{domain}>;tag=c{next(_numbers)}"
+        self.call_id = f"{kind}-{next(_unique_ids)}@{phone_socket.address}"
+        uri, us = (
+            f"sip:{user}@{domain}",
+            f"<sip:{self.login.user}@{domain}>;tag=c{next(_unique_ids)}",
+        )
         self.dialog = Dialog(self.call_id, us, f"<{uri}>", uri)
         self.in_setup = self.is_over = False
         self.hung_up = asyncio.Event()  # by the remote party
         self.ack = ""
         self.transaction = self.create_invite_transaction()
         self.repeated = 0  # retransmissions of all requests except the latest INVITE
-        line.owners[self.call_id] = self.handle
+        phone_socket.handlers_by_call_id[self.call_id] = self.handle
 
     def create_invite_transaction(self) -> UacTransaction:
         """Create the client transaction for the initial INVITE or a re-INVITE."""
-        extra = f"Contact: <sip:{self.login.user}@{self.line.address}>\r\n"
+        extra = f"Contact: <sip:{self.login.user}@{self.phone_socket.address}>\r\n"
         if "tag=" not in self.dialog.to_header:
             extra += self.login.authorization_header("INVITE", self.dialog.target, self.call_id)
-        return UacTransaction(self.line, self.dialog.request(self.line, "INVITE", 0, extra, SDP))
+        return UacTransaction(
+            self.phone_socket, self.dialog.request(self.phone_socket, "INVITE", 0, extra, SDP)
+        )
 
     def handle(self, packet: Packet) -> None:
         """Handle a request from the remote party or a retransmitted response."""
-        respond_in_dialog(self.line, packet, not self.is_over)
+        respond_in_dialog(self.phone_socket, packet, not self.is_over)
         if packet.method == "BYE" and not packet.status:
             self.hung_up.set()
         elif packet.method == "INVITE" and packet.status >= 200 and self.ack:
-            self.line.send(self.ack)
+            self.phone_socket.send(self.ack)
 
     def record_failure(self, what: str) -> None:
-        self.tally.failures.append(f"call {self.call_id}: {what}")
+        self.counters.failures.append(f"call {self.call_id}: {what}")
 
     async def run(self) -> None:
         """Run the whole call and record failures in the tally."""
@@ -293,8 +313,8 @@ class OutgoingCall:
             await self.place()
         finally:
             self.in_setup = False
-            self.tally.repeated += self.transaction.repeated + self.repeated
-            self.tally.calls_with_repetition += self.has_retransmitted
+            self.counters.repeated += self.transaction.repeated + self.repeated
+            self.counters.calls_with_repetition += self.has_retransmitted
 
     @property
     def has_retransmitted(self) -> bool:
@@ -348,21 +368,21 @@ class OutgoingCall:
             await self.ack_talk_and_hang_up(final)
         else:
             self.ack_failure(final)
-            self.tally.busy += self.kind == "busy"
-            self.tally.cancelled += self.kind != "busy"
+            self.counters.busy += self.kind == "busy"
+            self.counters.cancelled += self.kind != "busy"
 
     def ack_failure(self, final: Packet) -> None:
         """Send the hop-by-hop ACK for a failure response."""
         self.ack = build_cancel_or_failure_ack(
-            self.line, "ACK", self.transaction.text, final.get("to")
+            self.phone_socket, "ACK", self.transaction.text, final.get("to")
         )
-        self.line.send(self.ack)
+        self.phone_socket.send(self.ack)
 
     async def cancel(self) -> bool:
         if await self.transaction.next_response(180) is None:
             self.record_failure("no ringing")
             return False
-        await asyncio.sleep(self.chance.uniform(0.0, 0.3))
+        await asyncio.sleep(self.rng.uniform(0.0, 0.3))
         return await self.send_request("CANCEL") == 200
 
     async def send_request(self, method: str, *others: int) -> int:
@@ -376,10 +396,13 @@ class OutgoingCall:
             inquiry = self.create_invite_transaction()
         elif method == "CANCEL":
             inquiry = UacTransaction(
-                self.line, build_cancel_or_failure_ack(self.line, method, self.transaction.text)
+                self.phone_socket,
+                build_cancel_or_failure_ack(self.phone_socket, method, self.transaction.text),
             )
         else:
-            inquiry = UacTransaction(self.line, self.dialog.request(self.line, method))
+            inquiry = UacTransaction(
+                self.phone_socket, self.dialog.request(self.phone_socket, method)
+            )
         answer = await inquiry.send_and_await_final()
         self.repeated += inquiry.repeated
         if answer is None or answer.status not in (200, *others):
@@ -390,13 +413,13 @@ class OutgoingCall:
 
     async def wait_call_duration(self) -> None:
         """Wait for the duration of the conversation."""
-        await asyncio.sleep(self.chance.uniform(0.0, 0.4))
+        await asyncio.sleep(self.rng.uniform(0.0, 0.4))
 
     def acknowledge(self, answer: Packet) -> None:
         """ACK a 2xx along the recorded route."""
         self.dialog.confirm(answer)
-        self.ack = self.dialog.request(self.line, "ACK")
-        self.line.send(self.ack)
+        self.ack = self.dialog.request(self.phone_socket, "ACK")
+        self.phone_socket.send(self.ack)
         self.in_setup = False
 
     async def ack_talk_and_hang_up(self, final: Packet) -> None:
@@ -404,4 +427,4 @@ class OutgoingCall:
         self.acknowledge(final)
         await self.wait_call_duration()
         if await self.send_request("BYE") == 200:
-            self.tally.answered += 1
+            self.counters.answered += 1

@@ -9,9 +9,9 @@ from typing import ClassVar
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, TrafficCounters
 from loadtests.phones.wire import Packet, SharedPhoneSocket
 
-RINGING = ("answered", "repeated", "unheard", "cancelled")
-ENDING = ("ended", "hanging", "operator")
-KINDS = {  # call kind -> weight; a third are being set up when the node fails
+KINDS_RINGING_AT_FAILOVER = ("answered", "repeated", "unheard", "cancelled")
+KINDS_ENDING_AT_FAILOVER = ("ended", "hanging", "operator")
+CALL_KIND_WEIGHTS = {  # call kind -> weight; a third are being set up when the node fails
     "caller": 2,  # the caller hangs up
     "callee": 1,  # the callee hangs up
     "reinvite": 1,  # sends a re-INVITE, then hangs up
@@ -26,21 +26,21 @@ KINDS = {  # call kind -> weight; a third are being set up when the node fails
     "unheard": 1,  # not even ringing before the failover
     "cancelled": 1,  # ringing, cancelled after the failover
 }
-REASONS = {
+CDR_REASON_BY_KIND = {
     "callee": ("Upstream BYE", 200),
     "forever": ("Lifetime Timeout", 200),
     "operator": ("MI Termination", 200),
     "cancelled": ("Cancelled", 487),
 }
-BY_CALLER = ("Downstream BYE", 200)
+CDR_REASON_CALLER_BYE = ("Downstream BYE", 200)
 
 
 class FailoverEvents:
     """The phases of a failover, as events that the phones wait for."""
 
     def __init__(self) -> None:
-        self.leaving = asyncio.Event()  # the node is about to fail
-        self.moved = asyncio.Event()
+        self.about_to_fail = asyncio.Event()  # the node is about to fail
+        self.virtual_ip_moved = asyncio.Event()
         self.release = asyncio.Event()
 
 
@@ -48,19 +48,21 @@ class CseqChecker:
     """Checks that the CSeq of in-dialog requests never decreases (RFC 3261 §12.2.2)."""
 
     def __init__(self) -> None:
-        self.last: dict[str, int] = {}
+        self.last_cseqs: dict[str, int] = {}
         self.seen: set[tuple[str, str]] = set()
 
-    def check_order(self, packet: Packet, tally: TrafficCounters) -> bool:
+    def check_order(self, packet: Packet, counters: TrafficCounters) -> bool:
         """Return True if a request's CSeq is in order; otherwise record a failure."""
         if (packet.method, packet.branch) in self.seen:
             return True  # retransmission from a node that has not seen the response yet
         self.seen.add((packet.method, packet.branch))
         call, number = packet.get("call-id"), int(packet.get("cseq").split()[0])
-        if number < self.last.get(call, 0):
-            tally.failures.append(f"{call}: {packet.method} {number} after {self.last[call]}")
+        if number < self.last_cseqs.get(call, 0):
+            counters.failures.append(
+                f"{call}: {packet.method} {number} after {self.last_cseqs[call]}"
+            )
             return False
-        self.last[call] = number
+        self.last_cseqs[call] = number
         return True
 
 
@@ -69,40 +71,44 @@ class FailoverCallee(Callee):
 
     def __init__(
         self,
-        line: SharedPhoneSocket,
-        tally: TrafficCounters,
-        chance: random.Random,
-        moment: FailoverEvents,
+        phone_socket: SharedPhoneSocket,
+        counters: TrafficCounters,
+        rng: random.Random,
+        failover_events: FailoverEvents,
     ) -> None:
-        super().__init__(line, tally, chance)
-        self.moment = moment
-        self.numbers = CseqChecker()
+        super().__init__(phone_socket, counters, rng)
+        self.failover_events = failover_events
+        self.cseq_checker = CseqChecker()
 
     def handle(self, packet: Packet) -> None:
         if packet.tag("to") and packet.method != "ACK":  # in-dialog request
             is_hanging = packet.get("call-id").startswith("hanging")
-            if packet.method == "BYE" and is_hanging and not self.moment.moved.is_set():
+            if (
+                packet.method == "BYE"
+                and is_hanging
+                and not self.failover_events.virtual_ip_moved.is_set()
+            ):
                 return
-            if not self.numbers.check_order(packet, self.tally):
+            if not self.cseq_checker.check_order(packet, self.counters):
                 return
         super().handle(packet)
 
     def ring(self, call: IncomingCall) -> None:
-        if call.kind != "unheard" or self.moment.moved.is_set():
+        if call.kind != "unheard" or self.failover_events.virtual_ip_moved.is_set():
             super().ring(call)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
-        if call.kind in RINGING:
-            await self.moment.moved.wait()
+        if call.kind in KINDS_RINGING_AT_FAILOVER:
+            await self.failover_events.virtual_ip_moved.wait()
         if call.kind == "unheard":
             self.ring(call)
-        await asyncio.sleep(self.chance.uniform(0.02, 0.4))
+        await asyncio.sleep(self.rng.uniform(0.02, 0.4))
         if call.kind == "cancelled" or not call.is_ringing:
             return
         await self.send_final_response(call)
         if call.kind == "callee":
-            await self.moment.release.wait()
-            await asyncio.sleep(self.chance.uniform(0.0, 0.5))
+            await self.failover_events.release.wait()
+            await asyncio.sleep(self.rng.uniform(0.0, 0.5))
             await self.hang_up(call)
 
 
@@ -112,28 +118,32 @@ class FailoverCall(OutgoingCall):
     expected_status_by_kind: ClassVar = {"cancelled": 487}
 
     def __init__(
-        self, line: SharedPhoneSocket, user: str, kind: str, phone: FailoverCallee
+        self, phone_socket: SharedPhoneSocket, user: str, kind: str, phone: FailoverCallee
     ) -> None:
-        super().__init__(line, user, kind, phone.tally, phone.chance)
-        self.moment, self.phone = phone.moment, phone
-        self.numbers = CseqChecker()
+        super().__init__(phone_socket, user, kind, phone.counters, phone.rng)
+        self.failover_events, self.phone = phone.failover_events, phone
+        self.cseq_checker = CseqChecker()
         self.ready_for_failover = asyncio.Event()  # ringing or established: ready for the failover
         self.is_up = False
 
     def handle(self, packet: Packet) -> None:
-        if packet.status or packet.method == "ACK" or self.numbers.check_order(packet, self.tally):
+        if (
+            packet.status
+            or packet.method == "ACK"
+            or self.cseq_checker.check_order(packet, self.counters)
+        ):
             super().handle(packet)
 
     async def place(self) -> None:
         self.transaction.send()
-        if self.kind in RINGING:
+        if self.kind in KINDS_RINGING_AT_FAILOVER:
             status = 100 if self.kind == "unheard" else 180
             ringing = await self.transaction.next_response(status)
             if ringing is None or ringing.status != status:
                 self.record_failure(ringing.first if ringing else "does not ring")
                 return
             self.ready_for_failover.set()
-            await self.moment.moved.wait()
+            await self.failover_events.virtual_ip_moved.wait()
             if self.kind == "repeated":
                 self.transaction.send()
             if self.kind == "cancelled":
@@ -145,18 +155,24 @@ class FailoverCall(OutgoingCall):
     async def ack_talk_and_hang_up(self, final: Packet) -> None:
         if self.kind == "unacked":
             self.ready_for_failover.set()
-            await self.moment.moved.wait()
+            await self.failover_events.virtual_ip_moved.wait()
         self.acknowledge(final)
         self.is_up = True
         self.ready_for_failover.set()
-        await (self.moment.leaving if self.kind in ENDING else self.moment.release).wait()
-        await asyncio.sleep(self.chance.uniform(0.0, 0.1 if self.kind in ENDING else 0.5))
+        await (
+            self.failover_events.about_to_fail
+            if self.kind in KINDS_ENDING_AT_FAILOVER
+            else self.failover_events.release
+        ).wait()
+        await asyncio.sleep(
+            self.rng.uniform(0.0, 0.1 if self.kind in KINDS_ENDING_AT_FAILOVER else 0.5)
+        )
         if self.kind == "reinvite" and await self.send_request("INVITE") != 200:
             return
         if self.kind in ("callee", "forever", "operator"):
             await self.wait_for_bye()
         elif await self.send_request("BYE") == 200:
-            self.tally.answered += 1
+            self.counters.answered += 1
         self.is_up = False
 
     async def wait_for_bye(self) -> None:
@@ -174,4 +190,4 @@ class FailoverCall(OutgoingCall):
             else:
                 self.record_failure("the callee was not told of the end")
                 return
-        self.tally.answered += 1
+        self.counters.answered += 1

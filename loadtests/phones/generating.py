@@ -13,13 +13,13 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Server, parse_last_json_line
 
 HERE = Path(__file__).parent
-HEADERS = (HERE / "sip_load.h", HERE.parents[1] / "proxy" / "sip" / "hashes.h")
+C_HEADER_FILES = (HERE / "sip_load.h", HERE.parents[1] / "proxy" / "sip" / "hashes.h")
 
 
 def compile_load_generator(name: str = "generator") -> Path:
     """Compile `name`.c, once per version of its source, and return the binary's path."""
     source = HERE / f"{name}.c"
-    sources = b"".join(path.read_bytes() for path in (source, *HEADERS))
+    sources = b"".join(path.read_bytes() for path in (source, *C_HEADER_FILES))
     mark = hashlib.sha256(sources).hexdigest()[:16]
     folder = Path(tempfile.gettempdir()) / "sipherd-loadtests"
     folder.mkdir(exist_ok=True)

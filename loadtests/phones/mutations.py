@@ -8,12 +8,12 @@ from collections.abc import Callable
 
 from loadtests.nodes.servers import DOMAIN
 
-MARK = b"%NUMBER%"  # eight bytes, replaced by a number of eight digits
+NUMBER_PLACEHOLDER = b"%NUMBER%"  # eight bytes, replaced by a number of eight digits
 SDP = (
     b"v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
     b"m=audio 9 RTP/AVP 0\r\n"
 )
-TOKENS = [
+FUZZ_TOKENS = [
     b"\0",
     b"\r",
     b"\n",
@@ -66,7 +66,7 @@ TOKENS = [
     b"Max-Forwards: 0\r\n",
     b"Proxy-Require: x\r\n",
 ]
-NUMBERS = [
+FUZZ_NUMBERS = [
     b"0",
     b"-1",
     b"+5",
@@ -85,7 +85,7 @@ NUMBERS = [
     b"9" * 40,
     b"",
 ]
-COMPACT = {
+COMPACT_HEADER_NAMES = {
     b"Via": b"v",
     b"From": b"f",
     b"To": b"t",
@@ -100,8 +100,10 @@ COMPACT = {
 def build_request_template(
     method: str, user: str, local: str, extra: str = "", body: bytes = b"", uri: str = ""
 ) -> bytes:
-    """Build a valid request template with `MARK` in its Call-ID, branch, tag and CSeq."""
-    aor, mark = f"sip:{user}@{DOMAIN}", MARK.decode()
+    """Build a valid request template with `NUMBER_PLACEHOLDER` in its Call-ID, branch, tag and
+    CSeq.
+    """
+    aor, mark = f"sip:{user}@{DOMAIN}", NUMBER_PLACEHOLDER.decode()
     kind = "Content-Type: application/sdp\r\n" if body else ""
     target = uri or (f"sip:{DOMAIN}" if method in {"REGISTER", "OPTIONS"} else aor)
     return (
@@ -113,13 +115,13 @@ def build_request_template(
 
 
 def instantiate_template(template: bytes, number: int) -> bytes:
-    """Make a unique message from a template by replacing `MARK` with a number."""
-    return template.replace(MARK, b"%08d" % (10_000_000 + number))
+    """Make a unique message from a template by replacing `NUMBER_PLACEHOLDER` with a number."""
+    return template.replace(NUMBER_PLACEHOLDER, b"%08d" % (10_000_000 + number))
 
 
 def build_template_corpus(local: str, server: str) -> list[bytes]:
     """Return a valid template for every kind of message."""
-    mark = MARK.decode()
+    mark = NUMBER_PLACEHOLDER.decode()
     contact = f"Contact: <sip:mutant@{local}>\r\n"
     many = (
         f"Contact: <sip:a@{local}>;q=0.5, <sip:b@{local};x=%41>;expires=60;q=1.0\r\n"
@@ -151,7 +153,7 @@ def build_template_corpus(local: str, server: str) -> list[bytes]:
             f"{local};branch=z9hG4bKp{mark}\r\nf: <sip:a@{DOMAIN}>;tag=1\r\nt: <sip:b@{DOMAIN}>\r\n"
             f"i: p{mark}\r\nCSeq: 1 INVITE\r\nl: 0\r\n\r\n"
         ).encode(),
-        b"\0\1\0\0\x21\x12\xa4\x42abcd" + MARK,
+        b"\0\1\0\0\x21\x12\xa4\x42abcd" + NUMBER_PLACEHOLDER,
     ]
 
 
@@ -159,7 +161,7 @@ class SipMessageFuzzer:
     """A message fuzzer. The same seed produces the same mutations."""
 
     def __init__(self, seed: int) -> None:
-        self.chance = random.Random(seed)
+        self.rng = random.Random(seed)
         self.mutations: list[Callable[[bytearray], bytes | bytearray]] = [
             self.flip_bits,
             self.replace_bytes,
@@ -182,7 +184,7 @@ class SipMessageFuzzer:
 
     def mutate(self, data: bytes, other: bytes) -> bytes:
         """Apply one to four mutations to a message, sometimes after splicing in `other`."""
-        chance = self.chance
+        chance = self.rng
         found: bytes | bytearray = data
         if chance.random() < 0.08:
             cut = chance.randrange(len(data))
@@ -193,17 +195,17 @@ class SipMessageFuzzer:
         return bytes(found[:65_507])
 
     def random_span(self, data: bytearray, longest: int = 60) -> tuple[int, int]:
-        start = self.chance.randrange(len(data))
-        return start, min(len(data), start + self.chance.randint(1, longest))
+        start = self.rng.randrange(len(data))
+        return start, min(len(data), start + self.rng.randint(1, longest))
 
     def flip_bits(self, data: bytearray) -> bytearray:
-        for _ in range(self.chance.randint(1, 4)):
-            data[self.chance.randrange(len(data))] ^= 1 << self.chance.randrange(8)
+        for _ in range(self.rng.randint(1, 4)):
+            data[self.rng.randrange(len(data))] ^= 1 << self.rng.randrange(8)
         return data
 
     def replace_bytes(self, data: bytearray) -> bytearray:
         start, end = self.random_span(data, 8)
-        data[start:end] = self.chance.randbytes(end - start)
+        data[start:end] = self.rng.randbytes(end - start)
         return data
 
     def delete_span(self, data: bytearray) -> bytearray:
@@ -213,19 +215,19 @@ class SipMessageFuzzer:
 
     def repeat_span(self, data: bytearray) -> bytearray:
         start, end = self.random_span(data)
-        data[end:end] = data[start:end] * self.chance.randint(1, 5)
+        data[end:end] = data[start:end] * self.rng.randint(1, 5)
         return data
 
     def insert_token(self, data: bytearray) -> bytearray:
-        at = self.chance.randrange(len(data) + 1)
-        data[at:at] = self.chance.choice(TOKENS)
+        at = self.rng.randrange(len(data) + 1)
+        data[at:at] = self.rng.choice(FUZZ_TOKENS)
         return data
 
     def change_number(self, data: bytearray) -> bytearray:
         found = list(re.finditer(rb"\d+", data))
         if found:
-            start, end = self.chance.choice(found).span()
-            data[start:end] = self.chance.choice(NUMBERS)
+            start, end = self.rng.choice(found).span()
+            data[start:end] = self.rng.choice(FUZZ_NUMBERS)
         return data
 
     def split_lines(self, data: bytearray) -> list[bytes]:
@@ -233,54 +235,58 @@ class SipMessageFuzzer:
 
     def drop_line(self, data: bytearray) -> bytes:
         lines = self.split_lines(data)
-        del lines[self.chance.randrange(len(lines))]
+        del lines[self.rng.randrange(len(lines))]
         return b"\r\n".join(lines)
 
     def repeat_line(self, data: bytearray) -> bytes:
         lines = self.split_lines(data)
-        at = self.chance.randrange(len(lines))
-        lines[at:at] = [lines[at]] * self.chance.choice((1, 1, 2, 10, 100))
+        at = self.rng.randrange(len(lines))
+        lines[at:at] = [lines[at]] * self.rng.choice((1, 1, 2, 10, 100))
         return b"\r\n".join(lines)
 
     def swap_lines(self, data: bytearray) -> bytes:
         lines = self.split_lines(data)
-        a, b = self.chance.randrange(len(lines)), self.chance.randrange(len(lines))
+        a, b = self.rng.randrange(len(lines)), self.rng.randrange(len(lines))
         lines[a], lines[b] = lines[b], lines[a]
         return b"\r\n".join(lines)
 
     def truncate(self, data: bytearray) -> bytearray:
-        return data[: self.chance.randrange(len(data))]
+        return data[: self.rng.randrange(len(data))]
 
     def use_compact_header_name(self, data: bytearray) -> bytes:
-        name = self.chance.choice(list(COMPACT))
-        return bytes(data).replace(b"\r\n" + name + b":", b"\r\n" + COMPACT[name] + b":")
+        name = self.rng.choice(list(COMPACT_HEADER_NAMES))
+        return bytes(data).replace(
+            b"\r\n" + name + b":", b"\r\n" + COMPACT_HEADER_NAMES[name] + b":"
+        )
 
     def add_space_before_colon(self, data: bytearray) -> bytes:
-        space = self.chance.choice((b" :", b"\t:", b"\0:", b"\x0b:", b" \r\n :"))
-        return bytes(data).replace(b":", space, self.chance.randint(1, 6))
+        space = self.rng.choice((b" :", b"\t:", b"\0:", b"\x0b:", b" \r\n :"))
+        return bytes(data).replace(b":", space, self.rng.randint(1, 6))
 
     def fold_line(self, data: bytearray) -> bytes:
-        spot = self.chance.choice((b" ", b";", b","))
-        return bytes(data).replace(spot, b"\r\n " + spot, self.chance.randint(1, 5))
+        spot = self.rng.choice((b" ", b";", b","))
+        return bytes(data).replace(spot, b"\r\n " + spot, self.rng.randint(1, 5))
 
     def use_bare_line_endings(self, data: bytearray) -> bytes:
-        end = self.chance.choice((b"\n", b"\r"))
-        return bytes(data).replace(b"\r\n", end, self.chance.randint(1, 20))
+        end = self.rng.choice((b"\n", b"\r"))
+        return bytes(data).replace(b"\r\n", end, self.rng.randint(1, 20))
 
     def grow(self, data: bytearray) -> bytearray:
-        at = self.chance.randrange(len(data) + 1)
-        size = self.chance.choice((300, 1_500, 5_000, 20_000, 60_000))
-        piece = self.chance.choice((b"A", b"%41", b";a=b", b"X: y\r\n", b"\r\n ", b"<"))
+        at = self.rng.randrange(len(data) + 1)
+        size = self.rng.choice((300, 1_500, 5_000, 20_000, 60_000))
+        piece = self.rng.choice((b"A", b"%41", b";a=b", b"X: y\r\n", b"\r\n ", b"<"))
         data[at:at] = piece * size
         return data
 
 
-HOSTS = re.compile(rb"(?i)sips?:([^\s;>,?\"]*)|/udp\s+([^\s;,]+)|(?:maddr|received)=([^\s;>,]*)")
+HOST_PATTERN = re.compile(
+    rb"(?i)sips?:([^\s;>,?\"]*)|/udp\s+([^\s;,]+)|(?:maddr|received)=([^\s;>,]*)"
+)
 
 
 def names_only_local_hosts(data: bytes) -> bool:
     """Return True if a message names only local test hosts, for runs without isolation."""
-    for groups in HOSTS.findall(data):
+    for groups in HOST_PATTERN.findall(data):
         host = next((group for group in groups if group), b"").rpartition(b"@")[2]
         name = host.rpartition(b":")[0] or host
         if name not in {b"", b"127.0.0.1", b"[::1]", b"x", DOMAIN.encode()}:

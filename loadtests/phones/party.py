@@ -16,12 +16,12 @@ from loadtests.nodes.servers import DOMAIN, wait_until
 from loadtests.phones import wire
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import SDP
-from loadtests.phones.wire import BUFFER, T1, Dialog, Packet
+from loadtests.phones.wire import RECEIVE_BUFFER_BYTES, T1, Dialog, Packet
 from proxy.streams.framing import SipStreamFramer
 
-PATIENCE_S = 20.0
+WAIT_TIMEOUT_S = 20.0
 REALM = "carrier"
-Seen = Callable[[Packet], None]
+PacketCallback = Callable[[Packet], None]
 SendFunction = Callable[[bytes], object]  # sends data back to a message's source
 
 
@@ -48,7 +48,7 @@ class SharedUdpTransport:
     def start(self) -> None:
         """Open the socket and start the receiving thread."""
         self.sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
-        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER)
+        self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
         self.sock.bind((self.host, self.port))
         self.sock.settimeout(0.1)
         self.ended = False
@@ -82,9 +82,9 @@ class SharedUdpTransport:
                 for text, way in list(self.retransmitting.values()):
                     self.send(text, way)
 
-    def dispatch(self, data: bytes, way: SendFunction) -> None:
+    def dispatch(self, data: bytes, send_back: SendFunction) -> None:
         """Deliver a message to the party that it is addressed to."""
-        self.send_to_peer, got = way, Packet(data)
+        self.send_to_peer, got = send_back, Packet(data)
         if party := self.parties.get(addressed_user(got)) or self.parties.get(""):
             party.on_message(got)
 
@@ -142,11 +142,11 @@ class SharedStreamTransport(SharedUdpTransport):
             return connection.recv(65_535)
 
 
-def addressed_user(got: Packet) -> str:
+def addressed_user(message: Packet) -> str:
     """Return the local user that a request or response is for."""
-    if got.status:
-        return got.branch.partition("~")[2]
-    return got.uri.removeprefix("sip:").partition("@")[0]
+    if message.status:
+        return message.branch.partition("~")[2]
+    return message.uri.removeprefix("sip:").partition("@")[0]
 
 
 def has_valid_credentials(login: Credentials, request: Packet) -> bool:
@@ -160,114 +160,129 @@ def has_valid_credentials(login: Credentials, request: Packet) -> bool:
 
 
 class Party:
-    """A user agent that responds to every request with `says` (200 by default; "" for none).
+    """A user agent that responds to every request with `response_status`.
 
-    Without a user it acts as a carrier and accepts every number. With `login` it challenges every
-    request except OPTIONS. `before` and `after` are called for each new request.
+    The default is 200; "" means no response. Without a user it acts as a carrier and accepts every
+    number. With `login` credentials it challenges every request except OPTIONS. The callbacks
+    `before` and `after` are called for each new request.
     """
 
-    patience_s = PATIENCE_S
+    patience_s = WAIT_TIMEOUT_S
 
     def __init__(
         self,
         user: str,
-        switch: SharedUdpTransport,
+        shared_transport: SharedUdpTransport,
         domain: str = DOMAIN,
-        says: str = "200 OK",
+        response_status: str = "200 OK",
         login: Credentials | None = None,
     ) -> None:
-        self.user, self.switch, self.says, self.login = user, switch, says, login
-        self.domain, self.address = domain, switch.address
-        self.own, self.contact = (
-            f"<sip:{user}@{at}>" if user else f"<sip:{at}>" for at in (domain, switch.address)
+        self.user, self.shared_transport, self.response_status, self.login = (
+            user,
+            shared_transport,
+            response_status,
+            login,
+        )
+        self.domain, self.address = domain, shared_transport.address
+        self.from_address, self.contact = (
+            f"<sip:{user}@{at}>" if user else f"<sip:{at}>"
+            for at in (domain, shared_transport.address)
         )
         self.seen: list[Packet] = []  # requests and final responses, without retransmissions
         self.message_arrived = threading.Condition()
-        self.before: Seen = lambda asked: None
-        self.after: Seen = lambda asked: None
+        self.before: PacketCallback = lambda asked: None
+        self.after: PacketCallback = lambda asked: None
         self.number = 0
         self.sdp = SDP
         self.acks: dict[tuple[str, ...], str] = {}
         self.challenged: set[tuple[str, ...]] = set()  # transactions that were challenged
         self.targets: dict[str, str] = {}  # current remote target by Call-ID
-        switch.parties[user] = self
+        shared_transport.parties[user] = self
 
-    def transaction_key(self, got: Packet) -> tuple[str, ...]:
+    def transaction_key(self, message: Packet) -> tuple[str, ...]:
         """Return a message's transaction key. An ACK has the key of its INVITE."""
-        number = got.get("CSeq").replace("ACK", "INVITE")
-        return self.user, got.get("Call-ID"), number, got.tag("From")
+        number = message.get("CSeq").replace("ACK", "INVITE")
+        return self.user, message.get("Call-ID"), number, message.tag("From")
 
-    def on_message(self, got: Packet) -> None:
+    def on_message(self, message: Packet) -> None:
         """Respond to a request, or record a response."""
-        name = self.transaction_key(got)
-        if got.status or got.method == "ACK":  # a provisional response also stops retransmission
-            self.switch.retransmitting.pop(name, None)
-        if 0 < got.status < 200 or self.challenge_if_needed(got, name):
+        name = self.transaction_key(message)
+        if (
+            message.status or message.method == "ACK"
+        ):  # a provisional response also stops retransmission
+            self.shared_transport.retransmitting.pop(name, None)
+        if 0 < message.status < 200 or self.challenge_if_needed(message, name):
             return
-        is_new = self.record_message(got)
-        if got.status:
+        is_new = self.record_message(message)
+        if message.status:
             if name in self.acks:  # the ACK was lost
-                self.switch.send(self.acks[name])
+                self.shared_transport.send(self.acks[name])
             return
         if is_new:
-            self.before(got)
-        if got.method == "ACK" or not self.says:
+            self.before(message)
+        if message.method == "ACK" or not self.response_status:
             return
         contact, body = self.contact, ""
-        if got.method == "INVITE":
-            self.targets[got.get("Call-ID")] = got.target
+        if message.method == "INVITE":
+            self.targets[message.get("Call-ID")] = message.target
             body = self.sdp
-        elif got.method == "REGISTER":
-            contact = f"{got.get('Contact')};expires={got.get('Expires')}"
-        text = wire.build_response(self, got, self.says, f"t{self.user}", body, contact)
+        elif message.method == "REGISTER":
+            contact = f"{message.get('Contact')};expires={message.get('Expires')}"
+        text = wire.build_response(
+            self, message, self.response_status, f"t{self.user}", body, contact
+        )
         if body and is_new:
-            self.switch.send_reliably(name, text)
+            self.shared_transport.send_reliably(name, text)
         else:
-            self.switch.send(text)
+            self.shared_transport.send(text)
         if is_new:
-            self.after(got)
+            self.after(message)
 
-    def challenge_if_needed(self, got: Packet, name: tuple[str, ...]) -> bool:
+    def challenge_if_needed(self, request: Packet, name: tuple[str, ...]) -> bool:
         """Send a digest challenge for an unauthenticated request.
 
         Return True if the message has been dealt with: it was challenged, or is the ACK for a
         challenge.
         """
-        if got.method == "ACK":
+        if request.method == "ACK":
             return name in self.challenged
         if (
-            got.status
+            request.status
             or not self.login
-            or got.method == "OPTIONS"
-            or has_valid_credentials(self.login, got)
+            or request.method == "OPTIONS"
+            or has_valid_credentials(self.login, request)
         ):
             return False
         self.challenged.add(name)
         status, field = "407 Who?", "Proxy-Authenticate"
-        if got.method == "REGISTER":
+        if request.method == "REGISTER":
             status, field = "401 Who?", "WWW-Authenticate"
         asked = f'{field}: Digest realm="{REALM}", nonce="{len(self.challenged)}"\r\n'
-        self.switch.send(wire.build_response(self, got, status, "asking", extra=asked))
+        self.shared_transport.send(
+            wire.build_response(self, request, status, "asking", extra=asked)
+        )
         return True
 
-    def record_message(self, got: Packet) -> bool:
+    def record_message(self, message: Packet) -> bool:
         """Record a message and return True unless it is a retransmission."""
         with self.message_arrived:
-            is_new = all(each.data != got.data for each in self.seen)
+            is_new = all(each.data != message.data for each in self.seen)
             if is_new:
-                self.seen.append(got)
+                self.seen.append(message)
                 self.message_arrived.notify_all()
         return is_new
 
-    def wait_for_messages(self, found: Callable[[], list[Packet]], *what: str) -> list[Packet]:
-        """Wait until `found` returns some messages, and return them."""
+    def wait_for_messages(
+        self, find_messages: Callable[[], list[Packet]], *what: str
+    ) -> list[Packet]:
+        """Wait until `find_messages` returns some messages, and return them."""
         with self.message_arrived:
-            assert self.message_arrived.wait_for(found, self.patience_s), (
+            assert self.message_arrived.wait_for(find_messages, self.patience_s), (
                 self.user,
                 *what,
                 self.seen,
             )
-            return found()
+            return find_messages()
 
     def send_request(
         self, method: str, dialog: Dialog | None = None, uri: str = "", extra: str = ""
@@ -275,23 +290,23 @@ class Party:
         """Send a request with retransmissions and return its text, to pass to `await_response`."""
         self.number += method != "ACK"  # an ACK has the CSeq of its INVITE
         branch = f"z9hG4bK-{self.number}{method}~{self.user}"
-        via = f"SIP/2.0/{self.switch.transport} {self.address};branch={branch};rport"
+        via = f"SIP/2.0/{self.shared_transport.transport} {self.address};branch={branch};rport"
         extra = f"Contact: {self.contact}\r\n{extra}"
         if dialog is not None:
             dialog.target = self.targets.get(dialog.call_id, dialog.target)
             text = dialog.request(self, method, self.number, extra, via=via)
         else:
-            to = self.own if method == "REGISTER" else f"<{uri}>"
-            names = f"{self.own};tag=f{self.user}", to
+            to = self.from_address if method == "REGISTER" else f"<{uri}>"
+            names = f"{self.from_address};tag=f{self.user}", to
             call = f"{self.user}-{self.number}-{self.address}", self.number
             body = self.sdp if method == "INVITE" else ""
             text = wire.build_request(self, method, uri, *call, *names, extra, body, via)
         name = self.transaction_key(Packet(text.encode()))
         if method == "ACK":
             self.acks[name] = text
-            self.switch.send(text)
+            self.shared_transport.send(text)
         else:
-            self.switch.send_reliably(name, text)
+            self.shared_transport.send_reliably(name, text)
         return text
 
     def await_response(self, text: str) -> Packet:
@@ -336,17 +351,24 @@ class Party:
         begun = [each for each in self.received_requests("INVITE") if not each.tag("To")]
         return Dialog.for_callee(begun[-1], f"t{self.user}")
 
-    def establish_call_with_party(self, other: Party) -> tuple[Dialog, Dialog]:
+    def establish_call_with_party(self, callee: Party) -> tuple[Dialog, Dialog]:
         """Call a registered party and return the caller's and the callee's dialog."""
-        call = self.call(f"sip:{other.user}@{other.domain}")
-        other.expect("ACK")
-        return call, other.incoming_dialog()
+        call = self.call(f"sip:{callee.user}@{callee.domain}")
+        callee.expect("ACK")
+        return call, callee.incoming_dialog()
 
-    def refer(self, call: Dialog, to: str, extra: str = "", instead: Dialog | None = None) -> None:
-        """Transfer the remote party with REFER; `instead` makes it an attended transfer."""
-        if instead is not None:
-            tags = (each.partition("tag=")[2] for each in (instead.to_header, instead.from_header))
-            to += "?Replaces={}%3Bto-tag%3D{}%3Bfrom-tag%3D{}".format(instead.call_id, *tags)
+    def refer(
+        self, call: Dialog, to: str, extra: str = "", replaced_dialog: Dialog | None = None
+    ) -> None:
+        """Transfer the remote party with REFER; `replaced_dialog` makes it an attended transfer."""
+        if replaced_dialog is not None:
+            tags = (
+                each.partition("tag=")[2]
+                for each in (replaced_dialog.to_header, replaced_dialog.from_header)
+            )
+            to += "?Replaces={}%3Bto-tag%3D{}%3Bfrom-tag%3D{}".format(
+                replaced_dialog.call_id, *tags
+            )
         asked = self.send_request("REFER", call, extra=f"Refer-To: <sip:{to}>\r\n{extra}")
         assert self.await_response(asked).status == 202
 

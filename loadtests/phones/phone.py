@@ -14,9 +14,9 @@ from loadtests.phones import wire
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import Dialog, Packet
 
-PATIENCE_S = 20.0  # generous, because the machine may be busy
+WAIT_TIMEOUT_S = 20.0  # generous, because the machine may be busy
 SDP = wire.SDP.replace("m=audio 9 RTP/AVP 0", "m=audio 23998 RTP/AVP 0 8")
-_serial = itertools.count(1)
+_unique_ids = itertools.count(1)
 
 
 class Phone:
@@ -64,7 +64,7 @@ class Phone:
         self,
         status: int = 0,
         method: str = "",
-        timeout: float = PATIENCE_S,
+        timeout: float = WAIT_TIMEOUT_S,
         skip: tuple[int, ...] = (100,),
     ) -> Packet:
         """Return the next message and assert that it has this status and method.
@@ -86,7 +86,7 @@ class Phone:
         raise AssertionError(f"{self.user} expected {status or ''} {method}, got nothing")
 
     def receive_matching(
-        self, wanted: Callable[[Packet], object], timeout: float = PATIENCE_S
+        self, wanted: Callable[[Packet], object], timeout: float = WAIT_TIMEOUT_S
     ) -> Packet | None:
         """Return the next message that matches `wanted`, skipping others; None on timeout."""
         deadline = time.monotonic() + timeout
@@ -104,7 +104,7 @@ class Phone:
     def send_authenticated(self, method: str, user: str, login: Credentials) -> Packet:
         """Send a request, authenticate if challenged, and return the final response."""
         uri = f"sip:{user}@{DOMAIN}" if user else f"sip:{DOMAIN}"
-        to, call_id = f"<{uri}>" if user else "", f"ask-{next(_serial)}@{self.address}"
+        to, call_id = f"<{uri}>" if user else "", f"ask-{next(_unique_ids)}@{self.address}"
         contact = f"Contact: {self.contact}\r\n"
         while True:
             headers = contact + login.authorization_header(method, uri, "once")
@@ -131,7 +131,7 @@ class Phone:
 
     def via(self) -> str:
         """Return a Via value with a new branch."""
-        branch = f"z9hG4bK-e2e-{next(_serial)}"
+        branch = f"z9hG4bK-e2e-{next(_unique_ids)}"
         return f"SIP/2.0/{self.transport} {self.address};branch={branch};rport"
 
     def request(
@@ -147,7 +147,7 @@ class Phone:
     ) -> str:
         """Build a request from this phone; `headers` are complete lines ending in CRLF."""
         self.cseq = cseq or self.cseq + 1
-        serial = next(_serial)
+        serial = next(_unique_ids)
         call_id = call_id or f"e2e-{serial}-{self.user}@{self.address}"
         names = (f"<{self.aor}>;tag=f{serial}", to or f"<{self.aor}>")
         rows = (headers, body, self.via())
@@ -165,7 +165,7 @@ class Phone:
         return self.expect(status, "REGISTER")
 
     def try_register(
-        self, user: str, cseq: int = 1, timeout: float = PATIENCE_S, **more: Any
+        self, user: str, cseq: int = 1, timeout: float = WAIT_TIMEOUT_S, **more: Any
     ) -> int:
         """Register `user` at this phone's port and return the status, or 0 on timeout."""
         self.send(wire.build_register(user, self.port, cseq, **more))
@@ -239,10 +239,10 @@ def establish_call(caller: Phone, callee: Phone, invite: str = "") -> Call:
     return invite, asked, answer
 
 
-def hang_up(ends: Phone, caller: Phone, callee: Phone, call: Call) -> None:
-    """End a call with a BYE from `ends`, which is the caller or the callee."""
+def hang_up(bye_sender: Phone, caller: Phone, callee: Phone, call: Call) -> None:
+    """End a call with a BYE from `bye_sender`, which is the caller or the callee."""
     invite, asked, answer = call
-    if ends is caller:
+    if bye_sender is caller:
         caller.send(caller.build_in_dialog_request("BYE", invite, answer, cseq=caller.cseq + 1))
         callee.respond(callee.expect(method="BYE"), 200, "OK")
         caller.expect(200, "BYE")

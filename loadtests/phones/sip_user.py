@@ -27,12 +27,12 @@ from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
 
 KEEP_ALIVE_S = 25.0
 CALLEE_HANGUP_RATIO = 0.25  # fraction of calls that the callee ends
-LONGEST_S = 60.0
+MAX_CALL_DURATION_S = 60.0
 LINGER_S = 40.0  # keep the socket open for late retransmissions
-EXPIRES = 600
-CROSSED_STATUSES = (481, 487, 408)  # acceptable statuses when a request crosses the peer's BYE
-RUN = f"{os.getpid():x}{time.time_ns() // 1_000_000 & 0xFFFFFF:x}"
-_numbers = itertools.count()
+REGISTER_EXPIRES_S = 600
+BYE_GLARE_STATUSES = (481, 487, 408)  # acceptable statuses when a request crosses the peer's BYE
+RUN_ID = f"{os.getpid():x}{time.time_ns() // 1_000_000 & 0xFFFFFF:x}"
+_unique_ids = itertools.count()
 
 
 @functools.cache
@@ -73,26 +73,26 @@ class Stopwatch:
 class LocustCallee(Callee):
     """A callee that rings, answers unless it is busy, and sometimes hangs up."""
 
-    def __init__(self, line: SharedPhoneSocket, user: SipUser) -> None:
-        super().__init__(line, TrafficCounters(), random.Random())
+    def __init__(self, phone_socket: SharedPhoneSocket, user: SipUser) -> None:
+        super().__init__(phone_socket, TrafficCounters(), random.Random())
         self.user = user
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         is_busy = any(each is not call and not each.over.is_set() for each in self.calls.values())
-        await asyncio.sleep(0 if is_busy else self.chance.uniform(0.1, 1.5))
+        await asyncio.sleep(0 if is_busy else self.rng.uniform(0.1, 1.5))
         if call.is_ringing:
             await self.send_final_response(call, "486 Busy Here" if is_busy else "200 OK")
-        if self.tally.failures:
-            with self.user.measure_operation("ACK", "of our answer", self.tally):
+        if self.counters.failures:
+            with self.user.measure_operation("ACK", "of our answer", self.counters):
                 pass
         elif call.last_response.startswith("SIP/2.0 2"):
             talk_s = (
-                self.chance.uniform(0.5, 3)
-                if self.chance.random() < CALLEE_HANGUP_RATIO
-                else LONGEST_S
+                self.rng.uniform(0.5, 3)
+                if self.rng.random() < CALLEE_HANGUP_RATIO
+                else MAX_CALL_DURATION_S
             )
             if not await wait_for_event(call.over, talk_s):
-                with self.user.measure_operation("BYE", "call", self.tally):
+                with self.user.measure_operation("BYE", "call", self.counters):
                     await self.hang_up(call)
         call.over.set()
         await asyncio.sleep(TRANSACTION_TIMEOUT_S)  # keep the call for late retransmissions
@@ -110,7 +110,9 @@ class SipUser(User):
         super().__init__(environment)
         options = self.environment.parsed_options
         self.server = parse_server_address(self.host or SipUser.host)
-        self.name = f"{getattr(options, 'sip_user', '') or 'load-' + RUN + '-'}{next(_numbers)}"
+        self.name = (
+            f"{getattr(options, 'sip_user', '') or 'load-' + RUN_ID + '-'}{next(_unique_ids)}"
+        )
         own = f"[{self.server[0]}]" if ":" in self.server[0] else self.server[0]
         self.domain = getattr(options, "sip_domain", "") or own
         password = getattr(options, "sip_password", "") or "not-a-secret"
@@ -122,8 +124,8 @@ class SipUser(User):
     @on_phone_loop
     async def on_start(self) -> None:
         """Open a socket and register."""
-        self.line = await self.open_socket()
-        ours = self.line, TrafficCounters(), False, self.logins[0], self.domain
+        self.phone_socket = await self.open_socket()
+        ours = self.phone_socket, TrafficCounters(), False, self.logins[0], self.domain
         self.phone = Registrant(self.name, *ours)
         await self.register("first")
 
@@ -136,13 +138,13 @@ class SipUser(User):
 
     @contextlib.contextmanager
     def measure_operation(
-        self, method: str, name: str, tally: TrafficCounters
+        self, method: str, name: str, counters: TrafficCounters
     ) -> Iterator[Stopwatch]:
-        """Time the enclosed operation and report it to Locust, with any failure in `tally`."""
+        """Time the enclosed operation and report it to Locust, with any failure in `counters`."""
         watch = Stopwatch()
         yield watch
         watch.stop()
-        failures, tally.failures = tally.failures, []
+        failures, counters.failures = counters.failures, []
         self.environment.events.request.fire(
             request_type=method,
             name=name,
@@ -167,37 +169,37 @@ class SipUser(User):
 
     def close_socket_later(self) -> None:
         """Close the socket after a delay, because the peer may still retransmit."""
-        phone_event_loop().call_later(LINGER_S, self.line.close)
+        phone_event_loop().call_later(LINGER_S, self.phone_socket.close)
 
     async def change_port(self) -> None:
         """Move the phone to a new local port."""
         self.close_socket_later()
-        self.line = self.phone.line = await self.open_socket()
+        self.phone_socket = self.phone.phone_socket = await self.open_socket()
 
-    async def register(self, name: str, expires: int = EXPIRES) -> None:
+    async def register(self, name: str, expires: int = REGISTER_EXPIRES_S) -> None:
         """Register, authenticating if challenged, and check the contacts in the 200."""
-        with self.measure_operation("REGISTER", name, self.phone.tally):
+        with self.measure_operation("REGISTER", name, self.phone.counters):
             await self.phone.register(expires)
 
     # -- calling -----------------------------------------------------------------------------------
 
-    async def call(self, user: str, talk_s: float, again: bool = False) -> None:
-        """Make a complete call that is answered or busy; `again` adds a re-INVITE."""
+    async def call(self, user: str, talk_s: float, with_reinvite: bool = False) -> None:
+        """Make a complete call that is answered or busy; `with_reinvite` adds a re-INVITE."""
         call = self.create_call(user)
         if await self.connect(call, 486) != 200:
             return
-        if again and not await wait_for_event(call.hung_up, talk_s / 2):
+        if with_reinvite and not await wait_for_event(call.hung_up, talk_s / 2):
             await self.send_request(call, "INVITE", "in the call")
-        if not await wait_for_event(call.hung_up, talk_s / 2 if again else talk_s):
+        if not await wait_for_event(call.hung_up, talk_s / 2 if with_reinvite else talk_s):
             await self.send_request(call, "BYE", "call")
 
-    async def call_then_cancel(self, user: str, patience_s: float) -> None:
+    async def call_then_cancel(self, user: str, timeout_s: float) -> None:
         """Make a call and cancel it while it rings. The callee may still answer first."""
         call = self.create_call(user)
         cancels: list[asyncio.Task[None]] = []
 
         async def give_up() -> None:
-            await asyncio.sleep(patience_s)
+            await asyncio.sleep(timeout_s)
             await self.send_request(call, "CANCEL", "given up")
 
         rings = lambda: cancels.append(asyncio.create_task(give_up()))  # noqa: E731
@@ -209,10 +211,19 @@ class SipUser(User):
     def create_call(self, user: str) -> OutgoingCall:
         """Create a call to `user` without sending the INVITE yet."""
         call = OutgoingCall(
-            self.line, user, "call", TrafficCounters(), random.Random(), self.logins[1], self.domain
+            self.phone_socket,
+            user,
+            "call",
+            TrafficCounters(),
+            random.Random(),
+            self.logins[1],
+            self.domain,
         )
         phone_event_loop().call_later(
-            LONGEST_S + TRANSACTION_TIMEOUT_S, self.line.owners.pop, call.call_id, None
+            MAX_CALL_DURATION_S + TRANSACTION_TIMEOUT_S,
+            self.phone_socket.handlers_by_call_id.pop,
+            call.call_id,
+            None,
         )
         return call
 
@@ -220,7 +231,7 @@ class SipUser(User):
         self, call: OutgoingCall, *others: int, rings: Callable[[], None] = lambda: None
     ) -> int:
         """Send the INVITE and return the final status, which must be 200 or one of `others`."""
-        with self.measure_operation("INVITE", "until it rings", call.tally) as watch:
+        with self.measure_operation("INVITE", "until it rings", call.counters) as watch:
 
             def heard() -> None:
                 watch.stop()
@@ -235,9 +246,9 @@ class SipUser(User):
 
     async def send_request(self, call: OutgoingCall, method: str, name: str) -> None:
         """Send a request in a call, allowing for a BYE or final response that crosses it."""
-        with self.measure_operation(method, name, call.tally):
+        with self.measure_operation(method, name, call.counters):
             status = await call.send_request(
-                method, *(CROSSED_STATUSES if method != "CANCEL" else (481,))
+                method, *(BYE_GLARE_STATUSES if method != "CANCEL" else (481,))
             )
             if status != 200 and method != "CANCEL" and not call.hung_up.is_set():
                 call.record_failure(f"{status}")
@@ -250,12 +261,12 @@ async def wait_for_event(event: asyncio.Event, seconds: float) -> bool:
     return event.is_set()
 
 
-def send_nat_keepalives(line: SharedPhoneSocket) -> None:
+def send_nat_keepalives(phone_socket: SharedPhoneSocket) -> None:
     """Send NAT keepalives for as long as the socket is open."""
-    if line.transport and not line.transport.is_closing():
-        line.send("\r\n\r\n")
+    if phone_socket.transport and not phone_socket.transport.is_closing():
+        phone_socket.send("\r\n\r\n")
         phone_event_loop().call_later(
-            random.uniform(0.8, 1.0) * KEEP_ALIVE_S, send_nat_keepalives, line
+            random.uniform(0.8, 1.0) * KEEP_ALIVE_S, send_nat_keepalives, phone_socket
         )
 
 

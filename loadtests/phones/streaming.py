@@ -13,11 +13,11 @@ from loadtests.machine import processes
 from loadtests.nodes.servers import DOMAIN, Server
 from loadtests.phones.wire import build_request
 
-PHONES = 128
-IDLE = 1_000
-PATIENCE_S = 5.0
-END = b"\r\n\r\n"
-_numbers = count()  # unique users, so that contacts from earlier runs do not interfere
+PHONE_COUNT = 128
+IDLE_PHONE_COUNT = 1_000
+WAIT_TIMEOUT_S = 5.0
+END_OF_HEADERS = b"\r\n\r\n"
+_unique_ids = count()  # unique users, so that contacts from earlier runs do not interfere
 
 
 def insecure_tls_context() -> ssl.SSLContext:
@@ -34,14 +34,14 @@ class StreamTelephone:
     session: ssl.SSLSession | None = None  # TLS session to resume
 
     def __init__(self, port: int, context: ssl.SSLContext | None) -> None:
-        self.user, self.port, self.context = f"c{next(_numbers)}", port, context
+        self.user, self.port, self.context = f"c{next(_unique_ids)}", port, context
         self.transport = "TCP" if context is None else "TLS"
         self.cseq = 0
         self.buffer = b""
         self.connect()
 
     def connect(self) -> None:
-        plain = socket.create_connection(("127.0.0.1", self.port), timeout=PATIENCE_S)
+        plain = socket.create_connection(("127.0.0.1", self.port), timeout=WAIT_TIMEOUT_S)
         plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.sock = plain
         if self.context:
@@ -52,7 +52,9 @@ class StreamTelephone:
     def expect_message(self, what: bytes) -> str:
         """Return the next message, which must start with `what`; skip provisional responses."""
         while True:
-            while (at := self.buffer.find(END) + len(END)) < len(END):
+            while (at := self.buffer.find(END_OF_HEADERS) + len(END_OF_HEADERS)) < len(
+                END_OF_HEADERS
+            ):
                 data = self.sock.recv(65_536)
                 if not data:
                     raise ConnectionResetError(f"{self.user} was disconnected")
@@ -144,7 +146,7 @@ def resume_tls_sessions(phones: list[StreamTelephone]) -> int:
     return reconnect_all_phones(phones)
 
 
-MODES = {
+OPERATION_BY_MODE = {
     "refresh": register_all_phones,
     "call": call_in_pairs,
     "connect": reconnect_all_phones,
@@ -153,19 +155,24 @@ MODES = {
 
 
 def measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
-    """Measure the memory of an idle TLS phone in kB, reported under the CPU time key."""
+    """Measure the server's memory per idle TLS connection, in kB.
+
+    The value is returned as `server_cpu_us`, so that it fits into the table of CPU costs.
+    """
     context = insecure_tls_context()
-    some = [StreamTelephone(port, context) for _ in range(PHONES)]
+    some = [StreamTelephone(port, context) for _ in range(PHONE_COUNT)]
     register_all_phones(some)
     before = processes.pss_bytes(server.pid)
     more = []
-    for _ in range(IDLE):  # one at a time, because a server closes a connection that stays silent
+    for _ in range(
+        IDLE_PHONE_COUNT
+    ):  # one at a time, because a server closes a connection that stays silent
         more.append(StreamTelephone(port, context))
         register_all_phones(more[-1:])
     used = processes.pss_bytes(server.pid) - before
     for phone in (*some, *more):
         phone.sock.close()
-    return {"server_cpu_us": used / IDLE / 1_000, "per_second": 0.0}
+    return {"server_cpu_us": used / IDLE_PHONE_COUNT / 1_000, "per_second": 0.0}
 
 
 def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str, Any]:
@@ -175,13 +182,13 @@ def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str,
     if what == "memory":  # not in a warm-up run, because the memory it frees would be reused
         return measure_idle_tls_memory(server, port) if seconds >= 1 else {}
     context = insecure_tls_context() if transport == "tls" else None
-    phones = [StreamTelephone(port, context) for _ in range(PHONES)]
+    phones = [StreamTelephone(port, context) for _ in range(PHONE_COUNT)]
     register_all_phones(phones)
     if what == "return":  # obtain the session tickets first
         resume_tls_sessions(phones)
     done, before, begun = 0, processes.tree_cpu_seconds(server.pid), time.monotonic()
     while time.monotonic() - begun < seconds:
-        done += MODES[what](phones)
+        done += OPERATION_BY_MODE[what](phones)
     cost, lasted = processes.tree_cpu_seconds(server.pid) - before, time.monotonic() - begun
     for phone in phones:
         phone.sock.close()

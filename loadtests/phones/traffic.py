@@ -19,8 +19,8 @@ from loadtests.phones.agents import Callee, OutgoingCall, Registrant, TrafficCou
 from loadtests.phones.generating import run_load_generator
 from loadtests.phones.wire import TRANSACTION_TIMEOUT_S, SharedPhoneSocket
 
-LINES = 8
-FORGET_S = 2 * TRANSACTION_TIMEOUT_S
+SOCKET_COUNT = 8
+CALL_STATE_RETENTION_S = 2 * TRANSACTION_TIMEOUT_S
 
 
 @dataclass(frozen=True)
@@ -38,11 +38,11 @@ class TrafficProfile:
 class BackgroundTraffic:
     """The phones that register and call for the duration of a run."""
 
-    def __init__(self, server: Sipherd, load: TrafficProfile, chance: random.Random) -> None:
-        self.server, self.load, self.chance = server, load, chance
-        self.tally = TrafficCounters()
+    def __init__(self, server: Sipherd, load: TrafficProfile, rng: random.Random) -> None:
+        self.server, self.load, self.rng = server, load, rng
+        self.counters = TrafficCounters()
         self.lines: list[SharedPhoneSocket] = []
-        self.callee_lines: list[SharedPhoneSocket] = []
+        self.callee_sockets: list[SharedPhoneSocket] = []
         self.phones: list[Registrant] = []
         self.callees: list[Callee] = []
         self.calls: set[OutgoingCall] = set()
@@ -55,23 +55,24 @@ class BackgroundTraffic:
     async def prepare(self) -> None:
         """Open the sockets and register the callees."""
         address = (self.server.host, self.server.port)
-        self.lines = [await SharedPhoneSocket.open(address) for _ in range(LINES)]
-        self.callee_lines = [await SharedPhoneSocket.open(address) for _ in range(LINES)]
-        self.callees = [Callee(line, self.tally, self.chance) for line in self.callee_lines]
+        self.lines = [await SharedPhoneSocket.open(address) for _ in range(SOCKET_COUNT)]
+        self.callee_sockets = [await SharedPhoneSocket.open(address) for _ in range(SOCKET_COUNT)]
+        self.callees = [Callee(line, self.counters, self.rng) for line in self.callee_sockets]
         called = [
-            Registrant(f"callee{i}", line, self.tally) for i, line in enumerate(self.callee_lines)
+            Registrant(f"callee{i}", line, self.counters)
+            for i, line in enumerate(self.callee_sockets)
         ]
         await asyncio.gather(*(phone.register(3600) for phone in called))
-        if self.tally.failures:
-            raise RuntimeError(f"nothing works even in peace: {self.tally.failures[:3]}")
+        if self.counters.failures:
+            raise RuntimeError(f"nothing works even in peace: {self.counters.failures[:3]}")
         self.phones = called + [
-            Registrant(f"phone{i}", self.lines[i % LINES], self.tally, self.load.may_wait)
+            Registrant(f"phone{i}", self.lines[i % SOCKET_COUNT], self.counters, self.load.may_wait)
             for i in range(self.load.phones)
         ]
 
     def start(self) -> None:
         """Start the registrations, the calls and the background load."""
-        for phone in self.phones[LINES:]:
+        for phone in self.phones[SOCKET_COUNT:]:
             self.spawn(self._keep_registering(phone))
         self.spawn(self._keep_calling())
         if rate := self.load.background:
@@ -80,15 +81,15 @@ class BackgroundTraffic:
                 self.run_generator_until_stopped([refreshes, ("call", "-u", 100, "-r", rate / 20)])
             )
 
-    async def finish(self, patience: float = 150.0) -> None:
+    async def finish(self, timeout_s: float = 150.0) -> None:
         """Stop starting new operations, wait for those in progress, and close the sockets."""
         self.stopping = True
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout_s
         while (pending := self._pending()) and time.monotonic() < deadline:
             await asyncio.wait(pending, timeout=1)
         for task in self._pending():
             task.cancel()
-        for line in self.lines + self.callee_lines:
+        for line in self.lines + self.callee_sockets:
             line.close()
 
     @property
@@ -108,16 +109,16 @@ class BackgroundTraffic:
     async def _keep_registering(self, phone: Registrant) -> None:
         """Register and refresh in a loop, occasionally unregistering."""
         while not self.stopping and phone.bound is not None:
-            await asyncio.sleep(self.chance.uniform(0.2, 2.8))
-            await phone.register(0 if phone.bound and self.chance.random() < 0.2 else 3600)
+            await asyncio.sleep(self.rng.uniform(0.2, 2.8))
+            await phone.register(0 if phone.bound and self.rng.random() < 0.2 else 3600)
 
     async def _keep_calling(self) -> None:
         pause = 1.0 / self.load.calls_per_second
         while not self.stopping:
-            await asyncio.sleep(self.chance.expovariate(1.0) * pause)
-            kind = self.chance.choices(("answer", "busy", "cancel"), (8, 1, 1))[0]
-            user = f"callee{self.chance.randrange(LINES)}"
-            call = OutgoingCall(self.chance.choice(self.lines), user, kind, self.tally, self.chance)
+            await asyncio.sleep(self.rng.expovariate(1.0) * pause)
+            kind = self.rng.choices(("answer", "busy", "cancel"), (8, 1, 1))[0]
+            user = f"callee{self.rng.randrange(SOCKET_COUNT)}"
+            call = OutgoingCall(self.rng.choice(self.lines), user, kind, self.counters, self.rng)
             self.spawn(self._finish(call))
 
     async def _finish(self, call: OutgoingCall) -> None:
@@ -127,11 +128,13 @@ class BackgroundTraffic:
         finally:
             self.calls.discard(call)
             self.ended.append(call.call_id)
-            asyncio.get_running_loop().call_later(FORGET_S, self._forget, call)
+            asyncio.get_running_loop().call_later(
+                CALL_STATE_RETENTION_S, self._drop_call_state, call
+            )
 
-    def _forget(self, call: OutgoingCall) -> None:
+    def _drop_call_state(self, call: OutgoingCall) -> None:
         """Drop a call's state once no more retransmissions can arrive."""
-        call.line.owners.pop(call.call_id, None)
+        call.phone_socket.handlers_by_call_id.pop(call.call_id, None)
         for callee in self.callees:
             callee.calls.pop(call.call_id, None)
 
@@ -148,13 +151,13 @@ class BackgroundTraffic:
             except RuntimeError as error:  # the generator could not even register its phones
                 self.failed_generator_starts += 1
                 if not self.load.may_wait:
-                    self.tally.failures.append(f"background run {number}: {error}")
+                    self.counters.failures.append(f"background run {number}: {error}")
                 continue
             self.background.append(found)
             told = found["statuses"].get("503", 0) if self.load.may_wait else 0
             gave_up = 0 if self.load.may_wait else found["gave_up"]
             if gave_up or found["refused"] > told:
-                self.tally.failures.append(f"background run {number}: {found}")
+                self.counters.failures.append(f"background run {number}: {found}")
 
     def sum_generator_counter(self, what: str) -> int:
         """Return the sum of one generator.c counter over all its runs."""
@@ -163,7 +166,7 @@ class BackgroundTraffic:
 
 def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
     """Return the counters and failures of the traffic as a report."""
-    tally = traffic.tally
+    tally = traffic.counters
     return {
         "registrations": tally.registered,
         "unregistrations": tally.unregistered,
@@ -186,14 +189,20 @@ def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
     }
 
 
-def compare_bindings(traffic: BackgroundTraffic, shown: dict[str, set[str]]) -> dict[str, Any]:
-    """Compare the bindings confirmed to the phones with the contacts per user in `shown`."""
+def compare_bindings(
+    traffic: BackgroundTraffic, contacts_by_user: dict[str, set[str]]
+) -> dict[str, Any]:
+    """Compare the bindings confirmed to the phones with the contacts per user in
+    `contacts_by_user`.
+    """
     wanted = {phone.user: phone for phone in traffic.phones if phone.bound is not None}
     return {
         "confirmed": sum(phone.bound is True for phone in traffic.phones),
-        "missing": [u for u, p in wanted.items() if p.bound and p.contact not in shown.get(u, ())],
-        "surplus": [u for u, p in wanted.items() if not p.bound and shown.get(u)],
-        "doubled": [u for u, contacts in shown.items() if len(contacts) > 1],
+        "missing": [
+            u for u, p in wanted.items() if p.bound and p.contact not in contacts_by_user.get(u, ())
+        ],
+        "surplus": [u for u, p in wanted.items() if not p.bound and contacts_by_user.get(u)],
+        "doubled": [u for u, contacts in contacts_by_user.items() if len(contacts) > 1],
     }
 
 

@@ -15,13 +15,15 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
 
 T1, T2, TRANSACTION_TIMEOUT_S = 0.5, 4.0, 32.0
-RINGING_S = 180.0  # how long an INVITE may ring after a provisional response
-BUFFER = 4 << 20  # receive buffer; many phones share a socket and the machine may be busy
+RINGING_TIMEOUT_S = 180.0  # how long an INVITE may ring after a provisional response
+RECEIVE_BUFFER_BYTES = (
+    4 << 20
+)  # receive buffer; many phones share a socket and the machine may be busy
 SDP = (
     "v=0\r\no=- 1 1 IN IP4 127.0.0.1\r\ns=-\r\nc=IN IP4 127.0.0.1\r\nt=0 0\r\n"
     "m=audio 9 RTP/AVP 0\r\n"
 )
-_numbers = itertools.count(1)
+_unique_ids = itertools.count(1)
 
 
 class Packet:
@@ -92,7 +94,7 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
         self.address = ""
         # by branch and method
         self.transactions: dict[tuple[str, str], Callable[[Packet], None]] = {}
-        self.owners: dict[str, Callable[[Packet], None]] = {}
+        self.handlers_by_call_id: dict[str, Callable[[Packet], None]] = {}
         self.default_handler: Callable[[Packet], None] = lambda _: None
         self.transport: asyncio.DatagramTransport | None = None
         self.sent = 0
@@ -112,12 +114,12 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.DatagramTransport, transport)
         own = transport.get_extra_info("socket")
-        own.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, BUFFER)
+        own.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
 
     def datagram_received(self, data: bytes, addr: tuple[str | object, int]) -> None:
         packet = Packet(data)
         asker = self.transactions.get((packet.branch, packet.method)) if packet.status else None
-        (asker or self.owners.get(packet.get("call-id"), self.default_handler))(packet)
+        (asker or self.handlers_by_call_id.get(packet.get("call-id"), self.default_handler))(packet)
 
     def send(self, text: str, to: tuple[str, int] | None = None) -> None:
         self.sent += 1
@@ -167,7 +169,7 @@ class RetransmissionTimers:
     def on_provisional_response(self, now: float) -> None:
         """Handle a provisional response: stop retransmitting an INVITE, else slow down to T2."""
         if self.is_invite:
-            self.next_retransmit_at, self.deadline = None, now + RINGING_S
+            self.next_retransmit_at, self.deadline = None, now + RINGING_TIMEOUT_S
         else:
             self.interval = T2
 
@@ -194,9 +196,9 @@ class UacTransaction:
     """A client transaction that retransmits on timer A or E and queues the responses."""
 
     def __init__(
-        self, line: SharedPhoneSocket, text: str, to: tuple[str, int] | None = None
+        self, phone_socket: SharedPhoneSocket, text: str, to: tuple[str, int] | None = None
     ) -> None:
-        self.line, self.text, self.to = line, text, to
+        self.phone_socket, self.text, self.to = phone_socket, text, to
         sent = Packet(text.encode())
         self.name = sent.branch, sent.method
         self.responses: asyncio.Queue[Packet] = asyncio.Queue()
@@ -204,8 +206,8 @@ class UacTransaction:
 
     def send(self) -> None:
         """Send the request, or force a retransmission."""
-        self.line.transactions[self.name] = self.responses.put_nowait
-        self.line.send(self.text, self.to)
+        self.phone_socket.transactions[self.name] = self.responses.put_nowait
+        self.phone_socket.send(self.text, self.to)
 
     async def next_response(
         self, wanted: int = 200, patience: float = TRANSACTION_TIMEOUT_S
@@ -220,21 +222,21 @@ class UacTransaction:
             except TimeoutError:
                 if timers.advance_if_retransmit_due(time.monotonic()):
                     self.repeated += 1
-                    self.line.send(self.text, self.to)
+                    self.phone_socket.send(self.text, self.to)
                 continue
             if packet.status >= 200:
-                self.line.transactions.pop(self.name, None)
+                self.phone_socket.transactions.pop(self.name, None)
             if packet.status >= wanted:
                 return packet
             timers.on_provisional_response(time.monotonic())
             timers.deadline = deadline  # ringing does not extend the deadline
-        self.line.transactions.pop(self.name, None)
+        self.phone_socket.transactions.pop(self.name, None)
         return None
 
-    async def send_and_await_final(self, patience: float = TRANSACTION_TIMEOUT_S) -> Packet | None:
+    async def send_and_await_final(self, timeout_s: float = TRANSACTION_TIMEOUT_S) -> Packet | None:
         """Send the request and return its final response, or None on timeout."""
         self.send()
-        return await self.next_response(200, patience)
+        return await self.next_response(200, timeout_s)
 
 
 class HasLocalAddress(Protocol):
@@ -244,7 +246,7 @@ class HasLocalAddress(Protocol):
 
 
 def build_request(
-    line: HasLocalAddress,
+    phone_socket: HasLocalAddress,
     method: str,
     uri: str,
     call_id: str,
@@ -256,7 +258,7 @@ def build_request(
     via: str = "",
 ) -> str:
     """Build a request as text; `extra` holds complete header lines ending in CRLF."""
-    via = via or f"SIP/2.0/UDP {line.address};branch=z9hG4bKs{next(_numbers)};rport"
+    via = via or f"SIP/2.0/UDP {phone_socket.address};branch=z9hG4bKs{next(_unique_ids)};rport"
     kind = "Content-Type: application/sdp\r\n" if body else ""
     return (
         f"{method} {uri} SIP/2.0\r\nVia: {via}\r\nMax-Forwards: 70\r\nFrom: {from_}\r\nTo: {to}\r\n"
@@ -286,19 +288,20 @@ def build_register(
 
 
 def build_register_for_transport(
-    at: HasLocalAddress, user: str, way: str, cseq: int, more: str = ""
+    at: HasLocalAddress, user: str, transport: str, cseq: int, contact_params: str = ""
 ) -> str:
-    """Build a REGISTER over the given transport; `more` adds Contact URI parameters."""
-    us, call = f"<sip:{user}@{DOMAIN}>", f"{way}-{user}"
-    contact = f"Contact: <sip:{user}@{at.address};transport={way}{more}>\r\nExpires: 3600\r\n"
-    via = f"SIP/2.0/{way} {at.address};branch=z9hG4bK{call}-{cseq};rport"
+    """Build a REGISTER over the given transport; `contact_params` adds Contact URI parameters."""
+    us, call = f"<sip:{user}@{DOMAIN}>", f"{transport}-{user}"
+    contact = f"Contact: <sip:{user}@{at.address};transport={transport}{contact_params}>\r\n"
+    contact += "Expires: 3600\r\n"
+    via = f"SIP/2.0/{transport} {at.address};branch=z9hG4bK{call}-{cseq};rport"
     return build_request(
         at, "REGISTER", f"sip:{DOMAIN}", call, cseq, f"{us};tag=s", us, contact, via=via
     )
 
 
 def build_cancel_or_failure_ack(
-    line: HasLocalAddress, method: str, invite: str, to: str = ""
+    phone_socket: HasLocalAddress, method: str, invite: str, to: str = ""
 ) -> str:
     """Build a CANCEL or non-2xx ACK with the INVITE's branch and URI (§9.1, §17.1.1.3)."""
     sent = Packet(invite.encode())
@@ -306,11 +309,13 @@ def build_cancel_or_failure_ack(
     route = "".join(f"Route: {value}\r\n" for value in sent.all("route"))
     cseq = int(sent.get("cseq").split()[0])
     via = sent.get("via")
-    return build_request(line, method, sent.uri, sent.get("call-id"), cseq, *names, route, via=via)
+    return build_request(
+        phone_socket, method, sent.uri, sent.get("call-id"), cseq, *names, route, via=via
+    )
 
 
 def build_response(
-    line: HasLocalAddress,
+    phone_socket: HasLocalAddress,
     to: Packet,
     status: str,
     tag: str,
@@ -327,7 +332,7 @@ def build_response(
         f"To: {target}" if "tag=" in target else f"To: {target};tag={tag}",
         f"Call-ID: {to.get('call-id')}",
         f"CSeq: {to.get('cseq')}",
-        f"Contact: {contact or f'<sip:callee@{line.address}>'}",
+        f"Contact: {contact or f'<sip:callee@{phone_socket.address}>'}",
     ]
     if body:
         rows.append("Content-Type: application/sdp")

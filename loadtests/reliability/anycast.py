@@ -28,8 +28,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine.namespaces import (
-    PHONES,
     PHONES_IP,
+    PHONES_NAMESPACE,
     VIRTUAL_IP,
     NamespaceNetwork,
     node_static_address,
@@ -37,8 +37,8 @@ from loadtests.machine.namespaces import (
 from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
 from loadtests.phones.agents import Registrant, TrafficCounters
 from loadtests.phones.failover_calls import (
-    BY_CALLER,
-    REASONS,
+    CDR_REASON_BY_KIND,
+    CDR_REASON_CALLER_BYE,
     FailoverCall,
     FailoverCallee,
     FailoverEvents,
@@ -47,12 +47,12 @@ from loadtests.phones.wire import Packet, SharedPhoneSocket
 from loadtests.reliability import failover
 from loadtests.results.command import build_option_parser, run_and_report
 
-KINDS: Final = ("caller", "callee", "reinvite", "answered", "cancelled", "repeated", "unheard")
-REPLICATION_S: Final = 0.5  # time for registrations to reach all nodes
-TABLE: Final = 100  # routing table base; node N uses this plus N
-LINES: Final = 4
-STOPPED_S: Final = 0.3  # freeze time of a slow node; below the failure detection timeout
-RUNS_S: Final = 0.2
+CALL_KINDS: Final = ("caller", "callee", "reinvite", "answered", "cancelled", "repeated", "unheard")
+REPLICATION_WAIT_S: Final = 0.5  # time for registrations to reach all nodes
+ROUTING_TABLE_BASE: Final = 100  # routing table base; node N uses this plus N
+SOCKET_COUNT: Final = 4
+SLOW_NODE_FROZEN_S: Final = 0.3  # freeze time of a slow node; below the failure detection timeout
+SLOW_NODE_RUNNING_S: Final = 0.2
 SETTINGS = """
 [node]
 id = {id}
@@ -91,11 +91,20 @@ class AnycastNetwork(NamespaceNetwork):
         super()._build()
         for node in self.nodes:
             self.run_ip_command(node, "addr", "add", f"{VIRTUAL_IP}/32", "dev", "lo")
-            table = str(TABLE + node)
+            table = str(ROUTING_TABLE_BASE + node)
             self.run_ip_command(
-                PHONES, "route", "add", VIRTUAL_IP, "via", node_static_address(node), "table", table
+                PHONES_NAMESPACE,
+                "route",
+                "add",
+                VIRTUAL_IP,
+                "via",
+                node_static_address(node),
+                "table",
+                table,
             )
-            self.run_ip_command(PHONES, "rule", "add", "fwmark", str(node), "table", table)
+            self.run_ip_command(
+                PHONES_NAMESPACE, "rule", "add", "fwmark", str(node), "table", table
+            )
 
 
 class AnycastNode(failover.FailoverNode):
@@ -120,14 +129,14 @@ class AnycastNode(failover.FailoverNode):
 class RandomNodeRouter:
     """A simulated router that picks a random node for each datagram."""
 
-    def __init__(self, nodes: list[AnycastNode], chance: random.Random) -> None:
-        self.chance = chance
+    def __init__(self, nodes: list[AnycastNode], rng: random.Random) -> None:
+        self.rng = rng
         self.reachable_nodes = [node.number for node in nodes]  # the nodes that it has a route to
         self.nodes_by_call: dict[str, set[int]] = defaultdict(set)  # nodes used, by Call-ID
 
     def pick_node(self, text: str) -> int:
         """Pick the node that receives a message."""
-        node = self.chance.choice(self.reachable_nodes)
+        node = self.rng.choice(self.reachable_nodes)
         self.nodes_by_call[Packet(text.encode()).get("call-id")].add(node)
         return node
 
@@ -159,9 +168,9 @@ async def keep_node_slow(node: AnycastNode) -> AsyncIterator[None]:
     async def take_turns() -> None:
         while True:
             node.freeze()
-            await asyncio.sleep(STOPPED_S)
+            await asyncio.sleep(SLOW_NODE_FROZEN_S)
             node.thaw()
-            await asyncio.sleep(RUNS_S)
+            await asyncio.sleep(SLOW_NODE_RUNNING_S)
 
     turns = asyncio.ensure_future(take_turns())
     try:
@@ -176,10 +185,10 @@ class AnycastRun:
 
     def __init__(self, nodes: list[AnycastNode], args: argparse.Namespace) -> None:
         self.nodes, self.args = nodes, args
-        self.chance = random.Random(args.seed)
-        self.router = RandomNodeRouter(nodes, self.chance)
-        self.tally = TrafficCounters()
-        self.moment = FailoverEvents()
+        self.rng = random.Random(args.seed)
+        self.router = RandomNodeRouter(nodes, self.rng)
+        self.counters = TrafficCounters()
+        self.failover_events = FailoverEvents()
         self.calls: list[FailoverCall] = []
 
     async def run_calls_with_slow_node(self) -> None:
@@ -189,30 +198,38 @@ class AnycastRun:
 
     async def run_calls(self) -> None:
         """Register and make the calls. Most are established or ringing when a node is lost."""
-        lines = [await RoutedPhoneSocket.open_via_router(self.router) for _ in range(2 * LINES)]
-        phones = [
-            FailoverCallee(line, self.tally, self.chance, self.moment) for line in lines[:LINES]
+        lines = [
+            await RoutedPhoneSocket.open_via_router(self.router) for _ in range(2 * SOCKET_COUNT)
         ]
-        users = [Registrant(f"callee{i}", one.line, self.tally) for i, one in enumerate(phones)]
+        phones = [
+            FailoverCallee(line, self.counters, self.rng, self.failover_events)
+            for line in lines[:SOCKET_COUNT]
+        ]
+        users = [
+            Registrant(f"callee{i}", one.phone_socket, self.counters)
+            for i, one in enumerate(phones)
+        ]
         await asyncio.gather(*(user.register(3600) for user in users))
-        await asyncio.sleep(REPLICATION_S)
-        self.moment.leaving.set()
+        await asyncio.sleep(REPLICATION_WAIT_S)
+        self.failover_events.about_to_fail.set()
         tasks = []
         for number in range(self.args.calls):
-            to = number % LINES
-            kind = KINDS[number // LINES % len(KINDS)]
-            self.calls.append(FailoverCall(lines[LINES + to], users[to].user, kind, phones[to]))
+            to = number % SOCKET_COUNT
+            kind = CALL_KINDS[number // SOCKET_COUNT % len(CALL_KINDS)]
+            self.calls.append(
+                FailoverCall(lines[SOCKET_COUNT + to], users[to].user, kind, phones[to])
+            )
             tasks.append(asyncio.ensure_future(self.calls[-1].run()))
             await asyncio.sleep(1 / self.args.rate)
         there = [asyncio.ensure_future(call.ready_for_failover.wait()) for call in self.calls]
         await asyncio.wait(there, timeout=32.0)
-        await asyncio.sleep(REPLICATION_S)
+        await asyncio.sleep(REPLICATION_WAIT_S)
         if self.args.lose:
             lost = self.nodes.pop()
             await asyncio.to_thread(lost.kill_everything)
             self.router.reachable_nodes.remove(lost.number)  # the router withdraws the route
-        self.moment.moved.set()
-        self.moment.release.set()
+        self.failover_events.virtual_ip_moved.set()
+        self.failover_events.release.set()
         answering = {task for phone in phones for task in phone.tasks}
         await asyncio.wait([*tasks, *answering], timeout=120)
         for task in (*tasks, *answering):
@@ -249,7 +266,8 @@ class AnycastRun:
         return [
             (call.call_id, count[call.call_id], told.get(call.call_id))
             for call in self.calls
-            if count[call.call_id] != 1 or told[call.call_id] != REASONS.get(call.kind, BY_CALLER)
+            if count[call.call_id] != 1
+            or told[call.call_id] != CDR_REASON_BY_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
         ]
 
 
@@ -272,7 +290,7 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
         try:
             start_all_nodes(nodes)
             run = AnycastRun(list(nodes), args)
-            with network.in_namespace(PHONES):
+            with network.in_namespace(PHONES_NAMESPACE):
                 asyncio.run(run.run_calls_with_slow_node() if args.slow else run.run_calls())
             wrong = run.calls_with_wrong_cdrs()
             left = {node.number: node.dialog_counts() for node in run.nodes}
@@ -280,8 +298,8 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
         finally:
             for node in nodes:
                 node.kill_everything()
-    failures = run.tally.failures
-    ended = run.tally.answered + run.tally.cancelled
+    failures = run.counters.failures
+    ended = run.counters.answered + run.counters.cancelled
     report = {
         "seed": args.seed,
         "nodes": args.nodes,

@@ -26,22 +26,23 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Final
 
-from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP
+from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, VIRTUAL_IP
 from loadtests.nodes.rtpengine import Rtpengine
 from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
 from loadtests.phones.credentials import Credentials
-from loadtests.phones.phone import PATIENCE_S, SDP, Phone, hang_up
+from loadtests.phones.phone import SDP, WAIT_TIMEOUT_S, Phone, hang_up
 from loadtests.phones.push_service import FakePushService
 from loadtests.phones.wire import T1, T2, Dialog, Packet
 from loadtests.reliability import anycast
 from loadtests.results.command import build_option_parser, run_and_report
 
 PASSWORD: Final = "correct-horse"
-CALLS: Final = 200  # dialog capacity
+DIALOG_CAPACITY: Final = 200  # dialog capacity
 POLICY_DELAY_S: Final = 0.5  # policy delay for requests with a Subject header
-EARLY_S: Final = 0.15  # half the time that a CANCEL waits to learn which node has its INVITE
-SUBJECT: Final = "Subject: think about it\r\n"
-QUIET_CHECKS: Final = 5  # checks for retransmissions; a transaction lives for 32 s
+# half the time that a CANCEL waits to learn which node has its INVITE
+MIN_CANCEL_DELAY_S: Final = 0.15
+SLOW_POLICY_HEADER: Final = "Subject: think about it\r\n"
+RETRANSMISSION_CHECKS: Final = 5  # checks for retransmissions; a transaction lives for 32 s
 SETTINGS: Final = """
 [auth]
 enabled = true
@@ -81,15 +82,15 @@ class Router:
 
     def __init__(self, nodes: int, seed: int) -> None:
         self.nodes, self.last = nodes, 0
-        self.chance = random.Random(seed) if seed else None
+        self.rng = random.Random(seed) if seed else None
         self.chosen_nodes: list[int] = []
         self.avoided = 0  # a node to skip for now
 
     def pick_next_node(self) -> int:
         """Return the number of the node that gets the next datagram."""
         self.last = self.last % self.nodes + 1
-        if self.chance is not None:
-            self.last = self.chance.randint(1, self.nodes)
+        if self.rng is not None:
+            self.last = self.rng.randint(1, self.nodes)
         if self.last == self.avoided:
             return self.pick_next_node()
         self.chosen_nodes.append(self.last)
@@ -103,7 +104,7 @@ class AnycastPhone(Phone):
         super().__init__(user, (VIRTUAL_IP, 5060), PHONES_IP)
         self.router = router
         self.login = Credentials(user, PASSWORD)
-        self.calling = Credentials(user, PASSWORD)
+        self.invite_credentials = Credentials(user, PASSWORD)
         self.cancelled_call_id = ""  # Call-ID of an INVITE that must never arrive
         self.cancelled_invite = ""  # this phone's cancelled INVITE, whose 487 it has ACKed
 
@@ -152,13 +153,15 @@ class AnycastPhone(Phone):
 
     def call(self, user: str, headers: str = "") -> str:
         """Send an authenticated INVITE and return its text."""
-        if not self.calling.challenge:
+        if not self.invite_credentials.challenge:
             text = self.invite(user)
             self.send(text)
             answer = self.expect(407, "INVITE")
             self.ack_failure(text, answer)
-            assert self.calling.store_challenge(answer)
-        headers += self.calling.authorization_header("INVITE", f"sip:{user}@{DOMAIN}", "once")
+            assert self.invite_credentials.store_challenge(answer)
+        headers += self.invite_credentials.authorization_header(
+            "INVITE", f"sip:{user}@{DOMAIN}", "once"
+        )
         text = self.invite(user, headers)
         self.send(text)
         return text
@@ -171,14 +174,16 @@ class ScenarioRound:
         self.nodes, self.pushes = around.nodes, around.pushes
         self.callee = f"bob{number}"
         self.alice = AnycastPhone(f"alice{number}", router)
-        self.bob, self.desk = (AnycastPhone(self.callee, router) for _ in range(2))
-        self.asleep, self.awake = (AnycastPhone(f"app{number}", router) for _ in range(2))
-        self.phones = [self.alice, self.bob, self.desk, self.awake]
+        self.bob, self.bob_desk_phone = (AnycastPhone(self.callee, router) for _ in range(2))
+        self.suspended_app, self.resumed_app = (
+            AnycastPhone(f"app{number}", router) for _ in range(2)
+        )
+        self.phones = [self.alice, self.bob, self.bob_desk_phone, self.resumed_app]
         self.calls: dict[str, tuple[str, int]] = {}  # expected CDR reason and code, by Call-ID
 
     def check_nonce_sharing(self) -> None:
         """Check that a nonce is valid on every node, and each nonce count only once in total."""
-        for phone in (self.alice, self.bob, self.desk):
+        for phone in (self.alice, self.bob, self.bob_desk_phone):
             used = phone.register_with_digest()
             phone.register_with_digest(times=2)
             for _ in self.nodes:
@@ -201,70 +206,70 @@ class ScenarioRound:
         self.calls[Packet(text.encode()).get("call-id")] = ("Downstream BYE", 200)
         return text, asked
 
-    def expect_cancel(self, phone: Phone, asked: Packet) -> None:
+    def expect_cancel(self, phone: Phone, invite: Packet) -> None:
         """Expect a CANCEL at a ringing phone and complete the INVITE with 487."""
         phone.respond(phone.expect(method="CANCEL"), 200, "OK")
-        phone.respond(asked, 487, "Request Terminated")
+        phone.respond(invite, 487, "Request Terminated")
         phone.expect(method="ACK")
 
     def check_parallel_forking(self) -> None:
         """Fork to two phones, answer on one, and send re-INVITEs in both directions."""
-        text, (here, there) = self.call_and_receive_invites(self.bob, self.desk)
-        for phone, asked in ((self.bob, here), (self.desk, there)):
+        text, (here, there) = self.call_and_receive_invites(self.bob, self.bob_desk_phone)
+        for phone, asked in ((self.bob, here), (self.bob_desk_phone, there)):
             phone.respond(asked, 180, "Ringing", tag=phone.address.replace(":", "-"))
             self.alice.expect(180, "INVITE")
-        tag = self.desk.address.replace(":", "-")
-        self.desk.respond(there, 200, "OK", tag=tag, body=SDP)
+        tag = self.bob_desk_phone.address.replace(":", "-")
+        self.bob_desk_phone.respond(there, 200, "OK", tag=tag, body=SDP)
         answer = self.alice.expect(200, "INVITE")
         self.expect_cancel(self.bob, here)
         mine, other = Dialog.for_caller(text, answer), Dialog.for_callee(there, tag)
         self.alice.send(mine.request(self.alice, "ACK", via=self.alice.via()))
-        self.desk.expect(method="ACK")
-        self.send_reinvites(self.alice, mine, self.desk)
-        self.send_reinvites(self.desk, other, self.alice)
-        hang_up(self.alice, self.alice, self.desk, (text, there, answer))
+        self.bob_desk_phone.expect(method="ACK")
+        self.send_reinvites(self.alice, mine, self.bob_desk_phone)
+        self.send_reinvites(self.bob_desk_phone, other, self.alice)
+        hang_up(self.alice, self.alice, self.bob_desk_phone, (text, there, answer))
 
-    def send_reinvites(self, asks: Phone, dialog: Dialog, answers: Phone) -> None:
+    def send_reinvites(self, sender: Phone, dialog: Dialog, receiver: Phone) -> None:
         """Send three re-INVITEs: one accepted, one rejected and one cancelled."""
         for status, reason in ((200, "OK"), (488, "Not Acceptable Here"), (487, "Terminated")):
             dialog.cseq += 1
-            contact = f"Contact: {asks.contact}\r\n"
-            text = dialog.request(asks, "INVITE", extra=contact, body=SDP, via=asks.via())
-            asks.send(text)
-            asked = answers.expect(method="INVITE")
+            contact = f"Contact: {sender.contact}\r\n"
+            text = dialog.request(sender, "INVITE", extra=contact, body=SDP, via=sender.via())
+            sender.send(text)
+            asked = receiver.expect(method="INVITE")
             if status == 487:
-                answers.respond(asked, 180, "Ringing")
-                asks.expect(180, "INVITE")
-                asks.cancel(text)
-                asks.expect(200, "CANCEL")
-                answers.respond(answers.expect(method="CANCEL"), 200, "OK")
-            answers.respond(asked, status, reason, body=SDP if status == 200 else "")
-            answer = asks.expect(status, "INVITE")
+                receiver.respond(asked, 180, "Ringing")
+                sender.expect(180, "INVITE")
+                sender.cancel(text)
+                sender.expect(200, "CANCEL")
+                receiver.respond(receiver.expect(method="CANCEL"), 200, "OK")
+            receiver.respond(asked, status, reason, body=SDP if status == 200 else "")
+            answer = sender.expect(status, "INVITE")
             if status == 200:
-                asks.send(dialog.request(asks, "ACK", via=asks.via()))
+                sender.send(dialog.request(sender, "ACK", via=sender.via()))
             else:
-                asks.ack_failure(text, answer)
-            answers.expect(method="ACK")
+                sender.ack_failure(text, answer)
+            receiver.expect(method="ACK")
 
     def check_cancel(self) -> None:
         """Cancel a call as soon as it rings."""
-        text, (here, there) = self.call_and_receive_invites(self.bob, self.desk)
+        text, (here, there) = self.call_and_receive_invites(self.bob, self.bob_desk_phone)
         self.calls[here.get("call-id")] = ("Cancelled", 487)
         self.bob.respond(here, 180, "Ringing")
         self.alice.expect(180, "INVITE")
         self.alice.cancel(text)
         self.alice.expect(200, "CANCEL")
         self.expect_cancel(self.bob, here)
-        self.desk.respond(there, 180, "Ringing")  # too late
-        self.expect_cancel(self.desk, there)
+        self.bob_desk_phone.respond(there, 180, "Ringing")  # too late
+        self.expect_cancel(self.bob_desk_phone, there)
         self.alice.ack_failure(text, self.alice.expect(487, "INVITE", skip=(100, 180)))
 
     def check_prack(self) -> None:
         """Make a call with a reliable provisional response and PRACK."""
         text, (asked, other) = self.call_and_receive_invites(
-            self.bob, self.desk, headers="Supported: 100rel\r\n"
+            self.bob, self.bob_desk_phone, headers="Supported: 100rel\r\n"
         )
-        self.desk.respond(other, 180, "Ringing")
+        self.bob_desk_phone.respond(other, 180, "Ringing")
         self.alice.expect(180, "INVITE")
         reliable = "Require: 100rel\r\nRSeq: 7\r\n"
         self.bob.respond(asked, 183, "Session Progress", body=SDP, headers=reliable)
@@ -277,7 +282,7 @@ class ScenarioRound:
         self.alice.expect(200, "PRACK")
         self.bob.respond(asked, 200, "OK")
         answer = self.alice.expect(200, "INVITE")
-        self.expect_cancel(self.desk, other)
+        self.expect_cancel(self.bob_desk_phone, other)
         self.alice.send(early.request(self.alice, "ACK", via=self.alice.via()))
         self.bob.expect(method="ACK")
         self.calls[asked.get("call-id")] = ("Upstream BYE", 200)
@@ -285,39 +290,41 @@ class ScenarioRound:
 
     def call_with_push(self) -> None:
         """Call a suspended app, which gets a push notification and registers from a new port."""
-        for app in (self.asleep, self.awake):
+        for app in (self.suspended_app, self.resumed_app):
             push = f"pn-provider=apns;pn-param=TEAM.org.example.voip;pn-prid={app.user}"
             app.contact = f"<sip:{app.user}@{app.address};{push}>;+sip.pnsreg"
-        self.asleep.register_with_digest()
-        self.wait_for_bindings_replicated(self.asleep.user, 1)
-        self.asleep.sock.close()
-        text = self.alice.call(self.asleep.user)
-        assert self.pushes.get(timeout=PATIENCE_S)["event"] == "call"
-        self.awake.register_with_digest()
-        asked = self.awake.expect(method="INVITE")
+        self.suspended_app.register_with_digest()
+        self.wait_for_bindings_replicated(self.suspended_app.user, 1)
+        self.suspended_app.sock.close()
+        text = self.alice.call(self.suspended_app.user)
+        assert self.pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
+        self.resumed_app.register_with_digest()
+        asked = self.resumed_app.expect(method="INVITE")
         self.calls[asked.get("call-id")] = ("Downstream BYE", 200)
-        self.awake.respond(asked, 200, "OK", body=SDP)
+        self.resumed_app.respond(asked, 200, "OK", body=SDP)
         answer = self.alice.acknowledge(text)
-        self.awake.expect(method="ACK")
-        hang_up(self.alice, self.alice, self.awake, (text, asked, answer))
+        self.resumed_app.expect(method="ACK")
+        hang_up(self.alice, self.alice, self.resumed_app, (text, asked, answer))
 
     def cancel_during_policy(self) -> None:
         """Cancel a call while its policy is still waiting, with the CANCEL sent to other nodes."""
-        alice, text = self.alice, self.alice.invite(self.callee, SUBJECT)
+        alice, text = self.alice, self.alice.invite(self.callee, SLOW_POLICY_HEADER)
         call = Packet(text.encode()).get("call-id")
         alice.send(text)
         alice.router.avoided, began = alice.router.last, time.monotonic()
         alice.cancel(text)
-        if came := self.bob.receive_matching(lambda got: got.get("call-id") == call, EARLY_S):
+        if came := self.bob.receive_matching(
+            lambda got: got.get("call-id") == call, MIN_CANCEL_DELAY_S
+        ):
             assert came.method == "CANCEL", came.data
-            assert time.monotonic() - began >= EARLY_S, "it has not waited for news"
-        self.bob.cancelled_call_id = self.desk.cancelled_call_id = call
+            assert time.monotonic() - began >= MIN_CANCEL_DELAY_S, "it has not waited for news"
+        self.bob.cancelled_call_id = self.bob_desk_phone.cancelled_call_id = call
 
         def is_final(got: Packet) -> bool:
             return got.status >= 200 and got.get("call-id") == call
 
         while not (end := alice.receive_matching(is_final, T1)):
-            assert time.monotonic() - began < PATIENCE_S, "the CANCEL is not answered"
+            assert time.monotonic() - began < WAIT_TIMEOUT_S, "the CANCEL is not answered"
             alice.cancel(text)  # retransmit until a response arrives
         assert (end.status, end.method) == (200, "CANCEL"), end.data
         alice.seen.add(end.data)
@@ -327,12 +334,14 @@ class ScenarioRound:
 
     def retransmit_to_other_node(self) -> None:
         """Send the same MESSAGE to two nodes before either has responded."""
-        text = self.alice.request("MESSAGE", f"sip:{self.callee}@{DOMAIN}", headers=SUBJECT)
+        text = self.alice.request(
+            "MESSAGE", f"sip:{self.callee}@{DOMAIN}", headers=SLOW_POLICY_HEADER
+        )
         self.alice.send(text)
         asked = self.alice.router.last
         while self.alice.router.last == asked:
             self.alice.send(text)
-        for phone in (self.bob, self.desk):
+        for phone in (self.bob, self.bob_desk_phone):
             first = phone.expect(method="MESSAGE")
             phone.respond(first, 200, "OK")
             phone.expect(method="MESSAGE")
@@ -375,7 +384,7 @@ def late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
     within T2.
     """
     phones = {each.sock: each for one in rounds for each in one.phones}
-    for _ in range(QUIET_CHECKS):
+    for _ in range(RETRANSMISSION_CHECKS):
         for phone in phones.values():
             phone.discard_received()
         late, _, _ = select.select(list(phones), [], [], 1.1 * T2)
@@ -403,13 +412,13 @@ class AnycastServers:
 
     def __init__(self, network: anycast.AnycastNetwork, folder: Path, stack: ExitStack) -> None:
         self.network = network
-        with network.in_namespace(PHONES):
+        with network.in_namespace(PHONES_NAMESPACE):
             service = stack.enter_context(FakePushService(PHONES_IP))
-            self.engine = None
+            self.rtpengine = None
             if shutil.which("rtpengine"):
-                self.engine = stack.enter_context(Rtpengine(folder, PHONES_IP))
+                self.rtpengine = stack.enter_context(Rtpengine(folder, PHONES_IP))
         self.pushes = service.pushes
-        engines = [self.engine.address] if self.engine else []
+        engines = [self.rtpengine.address] if self.rtpengine else []
         self.settings = SETTINGS.format(push=service.url, engines=json.dumps(engines))
         self.policy = POLICY.replace("MEDIA", "request.anchor_media()" if engines else "pass")
         self.nodes = [self.create_node(folder / str(number), number) for number in network.nodes]
@@ -417,7 +426,7 @@ class AnycastServers:
     def create_node(self, folder: Path, number: int) -> anycast.AnycastNode:
         """Create a node with its own empty database."""
         folder.mkdir()
-        node = anycast.AnycastNode(self.network, folder, number, CALLS)
+        node = anycast.AnycastNode(self.network, folder, number, DIALOG_CAPACITY)
         (folder / "policy.py").write_text(self.policy)
         node.config_path.write_text(node.config_path.read_text() + self.settings)
         node.run_command("db", "create", "-c", str(node.config_path))
@@ -425,8 +434,8 @@ class AnycastServers:
 
     def is_relay_idle(self) -> bool:
         """Return True if the media relay has no calls left."""
-        with self.network.in_namespace(PHONES):
-            return self.engine is None or not self.engine.active_call_ids()
+        with self.network.in_namespace(PHONES_NAMESPACE):
+            return self.rtpengine is None or not self.rtpengine.active_call_ids()
 
 
 def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
@@ -447,19 +456,19 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
     return report, not (failures or wrong or errors)
 
 
-def run_rounds(around: AnycastServers, args: argparse.Namespace) -> tuple[list[str], list[object]]:
+def run_rounds(servers: AnycastServers, args: argparse.Namespace) -> tuple[list[str], list[object]]:
     """Run all rounds and return the failures and the wrong CDRs."""
     calls: dict[str, tuple[str, int]] = {}
     rounds = []
     for number in range(args.rounds):
         router = Router(args.nodes, args.seed and args.seed + number)
         router.last = number
-        with around.network.in_namespace(PHONES):
-            rounds.append(ScenarioRound(router, around, number))
+        with servers.network.in_namespace(PHONES_NAMESPACE):
+            rounds.append(ScenarioRound(router, servers, number))
         if failure := rounds[-1].run_scenarios():
             return [f"round {number}, nodes {router.chosen_nodes}: {failure}"], []
         calls |= rounds[-1].calls
-    return late_retransmissions(rounds), find_wrong_cdrs(around.nodes, calls)
+    return late_retransmissions(rounds), find_wrong_cdrs(servers.nodes, calls)
 
 
 if __name__ == "__main__":

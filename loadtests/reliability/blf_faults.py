@@ -28,15 +28,15 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from loadtests.machine.namespaces import PHONES, PHONES_IP, VIRTUAL_IP, NamespaceNetwork
+from loadtests.machine.namespaces import PHONES_IP, PHONES_NAMESPACE, VIRTUAL_IP, NamespaceNetwork
 from loadtests.nodes.servers import ROOT, ServerFailed, wait_until
 from loadtests.phones.wire import Packet, SharedPhoneSocket
 from loadtests.reliability.failover import FailoverNode
 from loadtests.results.command import Report, build_option_parser, run_and_report
 from loadtests.speed import blf
 
-REPLICATION_S: Final = 0.3  # long enough to replicate, too short for a retransmission
-SETTLED_S: Final = 40.0  # phones retransmit for up to 32 s
+REPLICATION_WAIT_S: Final = 0.3  # long enough to replicate, too short for a retransmission
+SETTLE_TIMEOUT_S: Final = 40.0  # phones retransmit for up to 32 s
 
 
 class CumulativeBlfTracker(blf.BlfTracker):
@@ -54,7 +54,7 @@ class CumulativeBlfTracker(blf.BlfTracker):
         """Return the longest stale time from sample `first` on, including ongoing ones."""
         now = time.monotonic()
         lasting = [now - since for _, since in self.stale.values()]
-        return max([ms / 1_000 for ms in self.took_ms[first:]] + lasting, default=0.0)
+        return max([ms / 1_000 for ms in self.latencies_ms[first:]] + lasting, default=0.0)
 
 
 class BlfFaultRun(blf.BlfRun):
@@ -91,7 +91,7 @@ class BlfFaultRun(blf.BlfRun):
             if self.args.only in ("", name):
                 await self.inject_fault(name, die)
         self.over = True
-        await asyncio.wait_for(calls, SETTLED_S)
+        await asyncio.wait_for(calls, SETTLE_TIMEOUT_S)
 
     def on_notify(self, line: SharedPhoneSocket, packet: Packet) -> None:
         """Handle a NOTIFY, ignoring one with an older CSeq as real phones do."""
@@ -100,16 +100,16 @@ class BlfFaultRun(blf.BlfRun):
             self.last_cseqs[call] = number
             super().on_notify(line, packet)
 
-    async def inject_fault(self, what: str, happen: Callable[[], None]) -> None:
+    async def inject_fault(self, fault_name: str, inject: Callable[[], None]) -> None:
         """Inject a fault, wait, and record the longest time that BLF state was stale."""
-        first = len(self.blf.took_ms)
-        if what == "node":
+        first = len(self.blf.latencies_ms)
+        if fault_name == "node":
             # block the event loop, so that no phone sends until the node is gone
-            time.sleep(REPLICATION_S)
+            time.sleep(REPLICATION_WAIT_S)
             self.nodes[0].kill_everything()
-        await asyncio.to_thread(happen)
+        await asyncio.to_thread(inject)
         await asyncio.sleep(self.args.pause)
-        self.longest_s[what] = round(self.blf.longest_stale_time_s(first), 2)
+        self.longest_s[fault_name] = round(self.blf.longest_stale_time_s(first), 2)
 
     def kill_and_restart_first_node(self) -> None:
         """Kill the first node's supervisor and its children, then restart the node."""
@@ -134,14 +134,14 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]
             for node in nodes:
                 if not wait_until(node.is_synced, 20.0, 0.1):
                     raise ServerFailed(f"node {node.number} is not synced:\n{node.log[-4000:]}")
-            with network.in_namespace(PHONES):
+            with network.in_namespace(PHONES_NAMESPACE):
                 run = BlfFaultRun(network, nodes, args)
                 asyncio.run(run.run_phases())
             internal = sum(node.log.count("internal error") for node in nodes)
-    lit = sum(state != blf.IDLE_STATE for state in run.blf.shown)
-    failures = run.tally.failures
+    lit = sum(state != blf.IDLE_STATE for state in run.blf.state_by_watcher)
+    failures = run.counters.failures
     report = {
-        "calls": run.tally.answered,
+        "calls": run.counters.answered,
         "notified": run.blf.notified,
         "longest_s": run.longest_s,
         "lit": lit,

@@ -102,13 +102,13 @@ class ScriptedCallee(Callee):
 
     def __init__(
         self,
-        line: SharedPhoneSocket,
-        tally: TrafficCounters,
-        chance: random.Random,
+        phone_socket: SharedPhoneSocket,
+        counters: TrafficCounters,
+        rng: random.Random,
         release: asyncio.Event,
         spread: float,
     ) -> None:
-        super().__init__(line, tally, chance)
+        super().__init__(phone_socket, counters, rng)
         self.release, self.spread = release, spread
 
     def handle(self, packet: Packet) -> None:
@@ -118,18 +118,20 @@ class ScriptedCallee(Callee):
             super().handle(packet)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
-        await asyncio.sleep(self.chance.uniform(0.02, 0.4))
+        await asyncio.sleep(self.rng.uniform(0.02, 0.4))
         if call.kind == "noack":
-            call.last_response = build_response(self.line, call.invite, "200 OK", call.id, SDP)
+            call.last_response = build_response(
+                self.phone_socket, call.invite, "200 OK", call.id, SDP
+            )
             for _ in range(int(NO_ACK_PATIENCE_S / T1)):
-                self.line.send(call.last_response)
+                self.phone_socket.send(call.last_response)
                 await asyncio.sleep(T1)
             await self.hang_up(call)
             return
         await self.send_final_response(call, FAILURES.get(call.kind, "200 OK"))
         if call.kind == "callee":
             await self.release.wait()
-            await asyncio.sleep(self.chance.uniform(0.0, self.spread))
+            await asyncio.sleep(self.rng.uniform(0.0, self.spread))
             await self.hang_up(call)
 
 
@@ -141,9 +143,9 @@ class Caller(OutgoingCall):
     }
 
     def __init__(
-        self, line: SharedPhoneSocket, user: str, kind: str, callee: ScriptedCallee
+        self, phone_socket: SharedPhoneSocket, user: str, kind: str, callee: ScriptedCallee
     ) -> None:
-        super().__init__(line, user, kind, callee.tally, callee.chance)
+        super().__init__(phone_socket, user, kind, callee.counters, callee.rng)
         self.release, self.spread = callee.release, callee.spread
 
     async def await_final_response(self, patience: float = 100.0) -> None:
@@ -157,13 +159,13 @@ class Caller(OutgoingCall):
             self.acknowledge(final)
         try:
             await asyncio.wait_for(self.hung_up.wait(), 60.0 if self.kind == "noack" else 400.0)
-            self.tally.answered += 1
+            self.counters.answered += 1
         except TimeoutError:
             self.record_failure("nobody has hung up")
 
     async def wait_call_duration(self) -> None:
         await self.release.wait()
-        await asyncio.sleep(self.chance.uniform(0.0, self.spread))
+        await asyncio.sleep(self.rng.uniform(0.0, self.spread))
 
 
 class CallEndingsRun:
@@ -171,8 +173,8 @@ class CallEndingsRun:
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
-        self.chance = random.Random(args.seed)
-        self.tally = TrafficCounters()
+        self.rng = random.Random(args.seed)
+        self.counters = TrafficCounters()
         self.calls: list[Caller] = []
         self.peak: dict[str, Any] = {}
         self.killed = 0
@@ -184,21 +186,24 @@ class CallEndingsRun:
         callees = [
             ScriptedCallee(
                 await SharedPhoneSocket.open(address),
-                self.tally,
-                self.chance,
+                self.counters,
+                self.rng,
                 release,
                 self.args.spread,
             )
             for _ in range(16)
         ]
-        users = [Registrant(f"callee{i}", one.line, self.tally) for i, one in enumerate(callees)]
+        users = [
+            Registrant(f"callee{i}", one.phone_socket, self.counters)
+            for i, one in enumerate(callees)
+        ]
         await asyncio.gather(*(user.register(3600) for user in users))
         kinds = self.args.endings.split(",")
         weights = [ENDINGS[kind].weight for kind in kinds]
         killer = asyncio.ensure_future(self.kill_workers_in_turn())
         tasks = []
         for number in range(self.args.calls):
-            kind = self.chance.choices(kinds, weights)[0]
+            kind = self.rng.choices(kinds, weights)[0]
             to = number % 16
             call = Caller(lines[to], users[to].user, kind, callees[to])
             self.calls.append(call)
@@ -213,7 +218,7 @@ class CallEndingsRun:
             task.cancel()
         killer.cancel()
         await asyncio.sleep(1.0)
-        for line in lines + [callee.line for callee in callees]:
+        for line in lines + [callee.phone_socket for callee in callees]:
             line.close()
 
     def record_peak(self) -> None:
@@ -226,10 +231,10 @@ class CallEndingsRun:
     async def kill_workers_in_turn(self) -> None:
         """Kill workers one at a time, each only after the previous one has been replaced."""
         while self.killed < self.args.kills:
-            await asyncio.sleep(self.chance.uniform(0.02, 2 * self.args.pause))
+            await asyncio.sleep(self.rng.uniform(0.02, 2 * self.args.pause))
             alive = self.server.worker_pids()
             if len(alive) == self.server.workers:
-                os.kill(self.chance.choice(alive), signal.SIGKILL)
+                os.kill(self.rng.choice(alive), signal.SIGKILL)
                 self.killed += 1
 
 
@@ -239,9 +244,9 @@ def read_cdrs(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text().splitlines()] if path.exists() else []
 
 
-def final_accounting(run: CallEndingsRun, folder: Path, patience: float = 60.0) -> dict[str, Any]:
+def final_accounting(run: CallEndingsRun, folder: Path, timeout_s: float = 60.0) -> dict[str, Any]:
     """Return the leftover dialogs and counts, and the calls without exactly one correct CDR."""
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout_s
     server = run.server
     while time.monotonic() < deadline and len(read_cdrs(folder)) < len(run.calls):
         time.sleep(0.5)
@@ -297,8 +302,8 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
         **found,
         "statistics": counted,
         "table_clean": check.returncode == 0,
-        "failures": run.tally.failures[:20],
-        "failure_count": len(run.tally.failures),
+        "failures": run.counters.failures[:20],
+        "failure_count": len(run.counters.failures),
     }
     nothing_left = not (
         found["left"] or any(found["gauges"].values()) or found["profile"] or found["values"]
@@ -309,7 +314,7 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
         and bool(found["carried"]) == args.media
         and found["records"] == found["dids"] == args.calls
         and not found["wrong_count"]
-        and not run.tally.failures
+        and not run.counters.failures
         and check.returncode == 0
     )
     return report, good

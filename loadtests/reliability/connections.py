@@ -56,16 +56,16 @@ key = "server.key"
 [streams]
 trusted = ["127.0.0.0/8"]
 """
-PATIENCE_S = 120.0
+WAIT_TIMEOUT_S = 120.0
 CONCURRENT_HANDSHAKES = 60  # concurrent handshakes, except in the storm
 RELOADS_PER_CERTIFICATE = 100  # reloads between certificate renewals
 MAX_MEMORY_GROWTH = 1.1
-NOISE_S = 0.005  # allowance for other load on the machine at the 99th percentile
+LATENCY_ALLOWANCE_S = 0.005  # allowance for other load on the machine at the 99th percentile
 STORM_PROCESSES = 2  # processes for the storm's phones; one cannot open enough connections
 STORM_HANDSHAKES = 100  # concurrent handshakes per process; real phones each have their own CPU
-TRUNKS = 25
+SILENT_TRUNK_COUNT = 25
 ROUNDS = 3_000  # each has one REGISTER over TLS and one over UDP
-_crowd: list[TlsPhone] = []  # this process's phones, connected until it exits
+_storm_phones: list[TlsPhone] = []  # this process's phones, connected until it exits
 
 
 class TlsPhone:
@@ -94,13 +94,16 @@ class TlsPhone:
         self.writer.write(
             build_register_for_transport(self, f"s{self.number}", "TLS", self.cseq).encode()
         )
-        answer = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), PATIENCE_S)
+        answer = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), WAIT_TIMEOUT_S)
         if not answer.startswith(b"SIP/2.0 200"):
             raise AssertionError(answer.decode(errors="replace"))
         return time.perf_counter() - begun
 
     async def register_with_retries(
-        self, context: ssl.SSLContext, again_s: float, turn: asyncio.Semaphore | None = None
+        self,
+        context: ssl.SSLContext,
+        retry_interval_s: float,
+        turn: asyncio.Semaphore | None = None,
     ) -> None:
         """Connect and register, retrying until it succeeds."""
         while True:
@@ -113,7 +116,7 @@ class TlsPhone:
                 self.resets += 1
             except (OSError, asyncio.IncompleteReadError, TimeoutError):
                 pass
-            await asyncio.sleep(again_s)
+            await asyncio.sleep(retry_interval_s)
 
     @property
     def is_connected(self) -> bool:
@@ -142,7 +145,7 @@ def streams_memory_bytes(server: Sipherd) -> int:
 
 
 async def wait_for_count(server: Sipherd, count: Callable[[], int], times: int) -> None:
-    deadline = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + WAIT_TIMEOUT_S
     while (found := count()) < times:
         if time.monotonic() > deadline:
             raise AssertionError(f"{found} came, not {times}:\n{server.log[-2_000:]}")
@@ -194,12 +197,12 @@ def run_storm_phones(port: int, first: int, count: int) -> int:
     async def come() -> None:
         context, turn = insecure_tls_context(), asyncio.Semaphore(STORM_HANDSHAKES)
         await asyncio.gather(
-            *(phone.register_with_retries(context, next(waits), turn) for phone in _crowd)
+            *(phone.register_with_retries(context, next(waits), turn) for phone in _storm_phones)
         )
 
-    _crowd.extend(TlsPhone(first + number, port) for number in range(count))
+    _storm_phones.extend(TlsPhone(first + number, port) for number in range(count))
     asyncio.run(come())
-    return sum(phone.resets for phone in _crowd)
+    return sum(phone.resets for phone in _storm_phones)
 
 
 async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
@@ -257,7 +260,7 @@ async def run_silent_trunk_test(server: Sipherd, port: int, _args: argparse.Name
     await connect_and_register(phones)
     before = await measure_register_latency(server, phones)
     with contextlib.ExitStack() as stack:
-        trunks = [stack.enter_context(blackhole_listener()) for _ in range(TRUNKS)]
+        trunks = [stack.enter_context(blackhole_listener()) for _ in range(SILENT_TRUNK_COUNT)]
         members = "".join(
             f't{port} = {{ uri = "sip:127.0.0.1:{port};transport=tcp" }}\n' for port in trunks
         )
@@ -266,12 +269,16 @@ async def run_silent_trunk_test(server: Sipherd, port: int, _args: argparse.Name
             f"[gateways.silent.members]\n{members}"
         )
         server.process.send_signal(signal.SIGHUP)  # type: ignore[union-attr]
-        await wait_for_count(server, lambda: server.log.count("gateway is down"), TRUNKS)
+        await wait_for_count(
+            server, lambda: server.log.count("gateway is down"), SILENT_TRUNK_COUNT
+        )
         busy = await measure_register_latency(server, phones)
-    quick = all(now < 2 * then + NOISE_S for then, now in zip(before, busy, strict=True))
+    quick = all(
+        now < 2 * then + LATENCY_ALLOWANCE_S for then, now in zip(before, busy, strict=True)
+    )
     words = ("tls_median_ms", "tls_p99_ms", "udp_median_ms", "udp_p99_ms")
     return {
-        "trunks": TRUNKS,
+        "trunks": SILENT_TRUNK_COUNT,
         "before": {word: round(1_000 * each, 2) for word, each in zip(words, before, strict=True)},
         "meanwhile": {word: round(1_000 * each, 2) for word, each in zip(words, busy, strict=True)},
         "ok": quick,
@@ -304,7 +311,7 @@ async def measure_register_latency(
             times[0].append(await phones[number % len(phones)].register())
             begun = time.perf_counter()
             sock.send(build_register("by-udp", own, cseq=number + 1))
-            answer = await asyncio.wait_for(loop.sock_recv(sock, 4_096), PATIENCE_S)
+            answer = await asyncio.wait_for(loop.sock_recv(sock, 4_096), WAIT_TIMEOUT_S)
             assert answer.startswith(b"SIP/2.0 200"), answer
             times[1].append(time.perf_counter() - begun)
             await asyncio.sleep(0.001)
@@ -313,7 +320,7 @@ async def measure_register_latency(
     return tls[ROUNDS // 2], tls[at], udp[ROUNDS // 2], udp[at]
 
 
-RUNS = {
+TEST_BY_NAME = {
     "reloads": run_reload_test,
     "storm": run_connection_storm_test,
     "slow": run_slow_client_test,
@@ -335,7 +342,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     server = Sipherd(folder, streams=listen, settings=SETTINGS + bounds, capacity=3 * args.phones)
     server.start()
     try:
-        found = asyncio.run(RUNS[args.run](server, port, args))
+        found = asyncio.run(TEST_BY_NAME[args.run](server, port, args))
     finally:
         server.kill_everything()
     return found, found.pop("ok")
@@ -348,5 +355,5 @@ if __name__ == "__main__":
         times=(1_000, "reloads"),
         minutes=(30.0, "no more reloads after that"),
     )
-    parser.add_argument("run", choices=RUNS)
+    parser.add_argument("run", choices=TEST_BY_NAME)
     sys.exit(run_and_report(run, parser.parse_args()))

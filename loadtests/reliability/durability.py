@@ -21,52 +21,52 @@ from pathlib import Path
 from loadtests.databases.mariadb import MariaDb
 from loadtests.nodes.servers import wait_for
 from loadtests.nodes.stored_node import Node
-from loadtests.phones.phone import PATIENCE_S, Phone
+from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import build_register
 from loadtests.results.command import build_option_parser
 from workers.storage.setup import create_tables
 
-MODE = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
-USERS = 60
+STORAGE_MODE_TOML = 'mode = "single-instance-sql-write-through"\nwait_seconds = 1.0'
+USER_COUNT = 60
 ConfirmedCseqs = dict[str, int]  # user -> highest CSeq that got a 200
 
 
 def record_confirmation(
-    phone: Phone, promised: ConfirmedCseqs, patience_s: float = PATIENCE_S
+    phone: Phone, confirmed_cseqs: ConfirmedCseqs, timeout_s: float = WAIT_TIMEOUT_S
 ) -> bool:
     """Record the user and CSeq of the next response if it is a 200; False on timeout."""
-    answer = phone.receive_matching(lambda got: got.status, patience_s)
+    answer = phone.receive_matching(lambda got: got.status, timeout_s)
     if answer is not None and answer.status == 200:
         user, cseq = answer.get("call-id").removeprefix("call-"), int(answer.get("cseq").split()[0])
-        promised[user] = max(promised.get(user, 0), cseq)
+        confirmed_cseqs[user] = max(confirmed_cseqs.get(user, 0), cseq)
     return answer is not None
 
 
 def run_kill_round(
     death: int,
-    chance: random.Random,
+    rng: random.Random,
     server: MariaDb,
     node: Node,
     phone: Phone,
-    promised: ConfirmedCseqs,
+    confirmed_cseqs: ConfirmedCseqs,
 ) -> str:
     """Kill MariaDB, sipherd or both during a burst of REGISTERs, and return which."""
-    victim = chance.choice(["MariaDB", "sipherd", "both"])
-    steady = [f"steady{number}" for number in range(USERS // 2)]
+    victim = rng.choice(["MariaDB", "sipherd", "both"])
+    steady = [f"steady{number}" for number in range(USER_COUNT // 2)]
     for user in steady:  # so that the next REGISTER is a plain refresh
         assert phone.try_register(user, cseq=2 * death + 1) == 200
-    users = steady + [f"d{death}n{number}" for number in range(USERS // 2)]
-    chance.shuffle(users)
+    users = steady + [f"d{death}n{number}" for number in range(USER_COUNT // 2)]
+    rng.shuffle(users)
     for user in users:
         phone.send(build_register(user, phone.port, cseq=2 * death + 2))
-    for _ in range(chance.randrange(1, USERS - 10)):  # kill in the middle of the burst
-        assert record_confirmation(phone, promised)
-    time.sleep(chance.random() * 0.002)
+    for _ in range(rng.randrange(1, USER_COUNT - 10)):  # kill in the middle of the burst
+        assert record_confirmation(phone, confirmed_cseqs)
+    time.sleep(rng.random() * 0.002)
     if victim != "sipherd":
         server.signal(signal.SIGKILL)
     if victim != "MariaDB":
         node.kill()
-    while record_confirmation(phone, promised, 0.3):
+    while record_confirmation(phone, confirmed_cseqs, 0.3):
         pass
     if victim != "sipherd":
         server.start()
@@ -87,7 +87,7 @@ def main() -> int:
         server.start()
         url = server.url("durability")
         create_tables(url)
-        node = Node(folder, f'urls = ["{url}"]\n{MODE}')
+        node = Node(folder, f'urls = ["{url}"]\n{STORAGE_MODE_TOML}')
         node.file.write_text(node.file.read_text().replace("= 2000", "= 20000"))
         node.start()
         place = ("127.0.0.1", node.port)

@@ -33,13 +33,19 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine.call_faults import (
-    CALLS,
+    ERRNO_BY_SYSCALL,
     MAX_PID,
     PidRange,
     SyscallFaultInjector,
     build_fault_injection_library,
 )
-from loadtests.nodes.faulty_server import UP_S, WORKERS, FaultBench, FaultOutcome, has_traceback
+from loadtests.nodes.faulty_server import (
+    START_TIMEOUT_S,
+    WORKERS,
+    FaultBench,
+    FaultOutcome,
+    has_traceback,
+)
 from loadtests.nodes.servers import ServerFailed
 from loadtests.nodes.warm_start import ForkServerClient
 from loadtests.results.command import build_option_parser
@@ -48,10 +54,10 @@ from proxy.errors import ExitStatus
 # Scenarios: the processes in which system calls fail, and what the server is doing meanwhile.
 
 
-NEVER_REACHED: Final = 1 << 60  # a call number that is never reached
+UNREACHABLE_CALL_NUMBER: Final = 1 << 60  # a call number that is never reached
 DEADLINE_S: Final = 15.0
-GENERATION_S: Final = 60.0  # includes 30 s for a worker that never starts
-USERS: Final = 6
+NEW_WORKERS_TIMEOUT_S: Final = 60.0  # includes 30 s for a worker that never starts
+USER_COUNT: Final = 6
 
 
 def supervisor_pid_range(bench: FaultBench) -> PidRange:
@@ -105,7 +111,7 @@ class SyscallFaultScenario:
     def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
         bench.ensure_running(self.uses_database)
-        self._act(bench, "", NEVER_REACHED, FaultOutcome())
+        self._act(bench, "", UNREACHABLE_CALL_NUMBER, FaultOutcome())
         return bench.faults.call_counts
 
     def _act(self, bench: FaultBench, call: str, number: int, outcome: FaultOutcome) -> None:
@@ -150,7 +156,7 @@ def kill_and_replace_worker(bench: FaultBench) -> bool:
             bench.are_expected_processes(set(bench.child_pids_by_title()))
             and victim not in bench.worker_pids()
         ):
-            return bench.booth.send_options() == 200
+            return bench.phone_pair.send_options() == 200
         time.sleep(0.005)
     return False
 
@@ -169,7 +175,7 @@ def signal_and_await_new_workers(bench: FaultBench, number: int) -> bool:
     # not len(before), because a worker may be restarting
     wanted = WORKERS + (number == signal.SIGTTIN)
     bench.current_server.signal(number)
-    deadline = time.monotonic() + GENERATION_S
+    deadline = time.monotonic() + NEW_WORKERS_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
         now = set(bench.worker_pids())
         if len(now) == wanted and not now & before:
@@ -182,8 +188,8 @@ def signal_and_await_new_workers(bench: FaultBench, number: int) -> bool:
 
 def register_and_call(bench: FaultBench) -> bool:
     """Register, refresh, unregister and call; return True if everything got a 200."""
-    booth, statuses = bench.booth, []
-    for number in range(USERS):
+    booth, statuses = bench.phone_pair, []
+    for number in range(USER_COUNT):
         statuses.append(booth.register(f"user{number}"))
     statuses.append(booth.register("user0"))
     statuses.append(booth.register("user1", expires=0))
@@ -193,8 +199,8 @@ def register_and_call(bench: FaultBench) -> bool:
 
 def register_with_db_commit(bench: FaultBench) -> bool:
     """Send REGISTERs whose responses wait for a database commit; True if all got a 200."""
-    statuses = [bench.booth.register(f"user{number}") for number in range(3)]
-    return {*statuses, bench.booth.register("user0", expires=0)} == {200}
+    statuses = [bench.phone_pair.register(f"user{number}") for number in range(3)]
+    return {*statuses, bench.phone_pair.register("user0", expires=0)} == {200}
 
 
 def run_control_commands(bench: FaultBench) -> bool:
@@ -222,14 +228,14 @@ class StartScenario(SyscallFaultScenario):
         )
         bench.faults.inject(call, number)
         server.start_without_waiting(self.fault_target)
-        up = server.wait_until_running(UP_S)
+        up = server.wait_until_running(START_TIMEOUT_S)
         bench.faults.stop()
         outcome.failed, outcome.refused = bool(bench.faults.failed_call_count), not up
         if not up:
             self._check_failed_start(bench, outcome)
             bench.mark_log_position()
             server.start_without_waiting()
-            if not server.wait_until_running(UP_S):
+            if not server.wait_until_running(START_TIMEOUT_S):
                 outcome.problems.append("the next start failed as well")
         seen = len(outcome.problems)
         bench.check_recovery(later := FaultOutcome())
@@ -255,9 +261,9 @@ class StartScenario(SyscallFaultScenario):
         server = bench.new_server(
             self.uses_database, bench.killed_server_files() if self.is_restart_after_kill else None
         )
-        bench.faults.inject("", NEVER_REACHED)
+        bench.faults.inject("", UNREACHABLE_CALL_NUMBER)
         server.start_without_waiting(self.fault_target)
-        server.wait_until_running(UP_S)
+        server.wait_until_running(START_TIMEOUT_S)
         bench.discard_server()
         return bench.faults.call_counts
 
@@ -279,7 +285,7 @@ class StopScenario(SyscallFaultScenario):
         outcome.refused, outcome.log = False, text.splitlines()
         bench.mark_log_position()
         server.start_without_waiting()
-        if not server.wait_until_running(UP_S):
+        if not server.wait_until_running(START_TIMEOUT_S):
             problems.append("the next start failed")
         bench.check_recovery(later := FaultOutcome())
         problems += later.problems
@@ -340,14 +346,14 @@ SCENARIOS: Final = (
 # -- the run --------------------------------------------------------------------------------------
 
 
-MISSES = 2  # unreached call numbers in a row that end a series
+MAX_UNREACHED_IN_A_ROW = 2  # unreached call numbers in a row that end a series
 
 
 class FaultInjectionRun:
     """The counters and failures of a fault injection run."""
 
-    def __init__(self, bench: FaultBench, chance: random.Random) -> None:
-        self.bench, self.chance = bench, chance
+    def __init__(self, bench: FaultBench, rng: random.Random) -> None:
+        self.bench, self.rng = bench, rng
         self.tried: Counter[str] = Counter()
         self.hit: Counter[str] = Counter()
         self.refused: Counter[str] = Counter()
@@ -369,16 +375,16 @@ class FaultInjectionRun:
         return outcome.failed
 
     def fail_each_occurrence(
-        self, scenario: SyscallFaultScenario, call: str, seen: int, args: argparse.Namespace
+        self, scenario: SyscallFaultScenario, call: str, call_count: int, args: argparse.Namespace
     ) -> None:
         """Make each occurrence of one system call fail in turn, in one scenario."""
         misses = 0
         for number in range(1, args.upto + 1):
             misses = 0 if self.inject_one_fault(scenario, call, number) else misses + 1
-            if misses >= MISSES:
+            if misses >= MAX_UNREACHED_IN_A_ROW:
                 return
-        beyond = range(args.upto + 1, seen + 1)
-        for number in self.chance.sample(beyond, min(args.beyond, len(beyond))):
+        beyond = range(args.upto + 1, call_count + 1)
+        for number in self.rng.sample(beyond, min(args.beyond, len(beyond))):
             self.inject_one_fault(scenario, call, number)
 
     def count_syscalls_per_scenario(
@@ -387,28 +393,32 @@ class FaultInjectionRun:
         """Return the count of each system call in each scenario that `words` selects."""
         found: dict[tuple[SyscallFaultScenario, str], int] = {}
         for scenario in SCENARIOS:
-            names = {call: f"{scenario.name} {call}" for call in CALLS}
-            wanted = [call for call in CALLS if any(word in names[call] for word in words or [""])]
+            names = {call: f"{scenario.name} {call}" for call in ERRNO_BY_SYSCALL}
+            wanted = [
+                call
+                for call in ERRNO_BY_SYSCALL
+                if any(word in names[call] for word in words or [""])
+            ]
             counts = scenario.count_system_calls(self.bench) if wanted else {}
             found.update({(scenario, call): counts[call] for call in wanted if counts[call]})
         return found
 
     def inject_random_faults(
-        self, found: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
+        self, call_counts: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
     ) -> None:
         """Inject random faults, with every (scenario, call) pair equally likely."""
-        pairs = sorted(found, key=lambda pair: (pair[0].name, pair[1]))
+        pairs = sorted(call_counts, key=lambda pair: (pair[0].name, pair[1]))
         for _ in range(args.sample):
-            scenario, call = self.chance.choice(pairs)
+            scenario, call = self.rng.choice(pairs)
             self.inject_one_fault(
-                scenario, call, self.chance.randint(1, min(found[scenario, call], 2_000))
+                scenario, call, self.rng.randint(1, min(call_counts[scenario, call], 2_000))
             )
 
     def run_all_series(
-        self, found: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
+        self, call_counts: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
     ) -> None:
         """Run all selected series and print a line for each."""
-        for (scenario, call), seen in found.items():
+        for (scenario, call), seen in call_counts.items():
             began, before = time.monotonic(), self.tried[scenario.name]
             self.fail_each_occurrence(scenario, call, seen, args)
             tried = self.tried[scenario.name] - before

@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any
 
 from loadtests.machine.namespaces import (
-    PHONES,
     PHONES_IP,
+    PHONES_NAMESPACE,
     VIRTUAL_IP,
     NamespaceNetwork,
     node_static_address,
@@ -35,10 +35,10 @@ from loadtests.machine.namespaces import (
 from loadtests.nodes.servers import DOMAIN, ServerFailed, Sipherd, wait_until
 from loadtests.phones.agents import Registrant, TrafficCounters
 from loadtests.phones.failover_calls import (
-    BY_CALLER,
-    ENDING,
-    KINDS,
-    REASONS,
+    CALL_KIND_WEIGHTS,
+    CDR_REASON_BY_KIND,
+    CDR_REASON_CALLER_BYE,
+    KINDS_ENDING_AT_FAILOVER,
     FailoverCall,
     FailoverCallee,
     FailoverEvents,
@@ -188,11 +188,11 @@ class FailoverRun:
         self, network: NamespaceNetwork, nodes: list[FailoverNode], args: argparse.Namespace
     ) -> None:
         self.network, self.nodes, self.args = network, nodes, args
-        self.chance = random.Random(args.seed)
-        self.tally = TrafficCounters()
+        self.rng = random.Random(args.seed)
+        self.counters = TrafficCounters()
         self.calls: list[FailoverCall] = []
-        self.seen: dict[str, Any] = {}
-        self.moment = FailoverEvents()
+        self.observations: dict[str, Any] = {}
+        self.failover_events = FailoverEvents()
 
     async def run_calls(self) -> None:
         server = (VIRTUAL_IP, 5060)
@@ -200,15 +200,18 @@ class FailoverRun:
         phones = [
             FailoverCallee(
                 await SharedPhoneSocket.open(server, PHONES_IP),
-                self.tally,
-                self.chance,
-                self.moment,
+                self.counters,
+                self.rng,
+                self.failover_events,
             )
             for _ in range(8)
         ]
-        users = [Registrant(f"callee{i}", one.line, self.tally) for i, one in enumerate(phones)]
+        users = [
+            Registrant(f"callee{i}", one.phone_socket, self.counters)
+            for i, one in enumerate(phones)
+        ]
         await asyncio.gather(*(user.register(3600) for user in users))
-        deck = [kind for kind, share in KINDS.items() for _ in range(share)]
+        deck = [kind for kind, share in CALL_KIND_WEIGHTS.items() for _ in range(share)]
         tasks = []
         for number in range(self.args.calls):
             to = number % 8
@@ -219,15 +222,19 @@ class FailoverRun:
         ready = [asyncio.ensure_future(call.ready_for_failover.wait()) for call in self.calls]
         await asyncio.wait(ready, timeout=TRANSACTION_TIMEOUT_S)
         await asyncio.sleep(self.args.pause)
-        self.seen["before"] = await asyncio.to_thread(self.counts_by_node, self.nodes)
-        self.moment.leaving.set()
+        self.observations["before"] = await asyncio.to_thread(self.counts_by_node, self.nodes)
+        self.failover_events.about_to_fail.set()
         await asyncio.to_thread(self.end_calls_by_command)
         await asyncio.sleep(0.3)
         await asyncio.to_thread(self.fail_over)
-        self.moment.moved.set()
+        self.failover_events.virtual_ip_moved.set()
         if self.args.how == "return":
             await asyncio.to_thread(self.fail_back)
-        up = [call for call in self.calls if call.kind != "cancelled" and call.kind not in ENDING]
+        up = [
+            call
+            for call in self.calls
+            if call.kind != "cancelled" and call.kind not in KINDS_ENDING_AT_FAILOVER
+        ]
         for _ in range(400):
             if all(call.is_up for call in up):
                 break
@@ -235,12 +242,12 @@ class FailoverRun:
         await self.compare_dialog_counts(
             self.nodes if self.args.how == "return" else self.nodes[1:]
         )
-        self.moment.release.set()
+        self.failover_events.release.set()
         answering = {task for phone in phones for task in phone.tasks}
         await asyncio.wait([*tasks, *answering], timeout=self.args.lifetime + 90)
         for task in [*tasks, *ready, *answering]:
             task.cancel()
-        for line in lines + [phone.line for phone in phones]:
+        for line in lines + [phone.phone_socket for phone in phones]:
             line.close()
 
     async def compare_dialog_counts(self, nodes: list[FailoverNode]) -> None:
@@ -249,7 +256,7 @@ class FailoverRun:
             await asyncio.sleep(0.25)
             live = sum(call.is_up and not call.hung_up.is_set() for call in self.calls)
             after = await asyncio.to_thread(self.counts_by_node, nodes)
-            self.seen |= {"live": live, "after": after}
+            self.observations |= {"live": live, "after": after}
             if all(one["dialogs"] == one["profile"] == live for one in after.values()):
                 return
 
@@ -271,18 +278,18 @@ class FailoverRun:
         began = time.monotonic()
         self.network.move_virtual_ip(2)
         if not wait_until(second.is_active, 10.0):
-            self.tally.failures.append("the second node does not act for the address")
-        self.seen["seconds_to_active"] = round(time.monotonic() - began, 2)
+            self.counters.failures.append("the second node does not act for the address")
+        self.observations["seconds_to_active"] = round(time.monotonic() - began, 2)
 
     def fail_back(self) -> None:
         """Restart the first node with its old tables and move the virtual IP back to it."""
         first = self.nodes[0]
         first.start(30.0)
         if not wait_until(first.is_synced, 20.0, 0.1):
-            self.tally.failures.append("the first node does not come back")
+            self.counters.failures.append("the first node does not come back")
         self.network.move_virtual_ip(1)
         if not wait_until(first.is_active, 10.0):
-            self.tally.failures.append("the first node does not act for the address")
+            self.counters.failures.append("the first node does not act for the address")
 
 
 def check_call_endings(run: FailoverRun) -> dict[str, Any]:
@@ -300,7 +307,8 @@ def check_call_endings(run: FailoverRun) -> dict[str, Any]:
     wrong = [
         (call.call_id, by_call[call.call_id], told.get(call.call_id))
         for call in run.calls
-        if by_call[call.call_id] != 1 or told[call.call_id] != REASONS.get(call.kind, BY_CALLER)
+        if by_call[call.call_id] != 1
+        or told[call.call_id] != CDR_REASON_BY_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
     ]
     return {
         "left": second.dialog_counts(),
@@ -327,31 +335,31 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
                 if not wait_until(node.is_synced, 20.0, 0.1):
                     raise ServerFailed(f"node {node.number} is not synced:\n{node.log[-4000:]}")
             run = FailoverRun(network, [first, second], args)
-            with network.in_namespace(PHONES):
+            with network.in_namespace(PHONES_NAMESPACE):
                 asyncio.run(run.run_calls())
             found = check_call_endings(run)
             check = second.run_table_check()
             logs = first.log + second.log
-    before = run.seen["before"]
+    before = run.observations["before"]
     report = {
         "seed": args.seed,
         "how": args.how,
         "calls": args.calls,
         "seconds": round(time.monotonic() - began, 1),
-        **run.seen,
+        **run.observations,
         **found,
-        "answered": run.tally.answered,
-        "cancelled": run.tally.cancelled,
-        "merged": run.tally.merged,
+        "answered": run.counters.answered,
+        "cancelled": run.counters.cancelled,
+        "merged": run.counters.merged,
         "internal_errors": logs.count("internal error"),
         "table_clean": check.returncode == 0,
-        "failures": run.tally.failures[:20],
-        "failure_count": len(run.tally.failures),
+        "failures": run.counters.failures[:20],
+        "failure_count": len(run.counters.failures),
     }
     same = before[1] == before[2] and before[1]["profile"] == args.calls
     counted = all(
-        one["profile"] == one["dialogs"] == one["active"] == run.seen["live"]
-        for one in run.seen["after"].values()
+        one["profile"] == one["dialogs"] == one["active"] == run.observations["live"]
+        for one in run.observations["after"].values()
     )
     left = found["left"]
     nothing_left = not (left["dialogs"] or left["active"] or left["early"] or left["profile"])
@@ -361,9 +369,9 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
         and nothing_left
         and found["records"] == args.calls
         and not found["bad"]
-        and not run.tally.failures
-        and run.tally.answered + run.tally.cancelled == args.calls
-        and not run.tally.merged
+        and not run.counters.failures
+        and run.counters.answered + run.counters.cancelled == args.calls
+        and not run.counters.merged
         and not report["internal_errors"]
         and check.returncode == 0
     )

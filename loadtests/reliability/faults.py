@@ -24,7 +24,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine.bad_links import LossyNodeLinks
-from loadtests.machine.namespaces import NOT_PERMITTED, PHONES, PHONES_IP, NamespacesNotPermitted
+from loadtests.machine.namespaces import (
+    EXIT_NOT_PERMITTED,
+    PHONES_IP,
+    PHONES_NAMESPACE,
+    NamespacesNotPermitted,
+)
 from loadtests.nodes.fault_nodes import (
     FaultInjectionNode,
     are_nodes_in_sync,
@@ -44,9 +49,9 @@ from loadtests.results.command import build_option_parser
 
 
 SIP_PORT: Final = 5060
-WAVE_S: Final = 1.2
-BUSY_S: Final = 0.6  # active part of each wave
-PATIENCE_S: Final = 5.0  # allows three retransmissions
+BURST_PERIOD_S: Final = 1.2
+BURST_DURATION_S: Final = 0.6  # active part of each wave
+WAIT_TIMEOUT_S: Final = 5.0  # allows three retransmissions
 EXPIRES: Final = 3_600
 BATCH_SIZE: Final = 50
 NodeAddress = tuple[str, int]
@@ -65,17 +70,17 @@ class RegisterOperation:
 class RecordingRegistrant(Registrant):
     """A phone that records the outcome of each of its REGISTERs."""
 
-    def __init__(self, user: str, line: SharedPhoneSocket, home: int) -> None:
-        super().__init__(user, line, TrafficCounters())
+    def __init__(self, user: str, phone_socket: SharedPhoneSocket, home: int) -> None:
+        super().__init__(user, phone_socket, TrafficCounters())
         self.home = home
         self.confirmed: RegisterOperation | None = None
         self.unanswered: list[RegisterOperation] = []  # timed out since the last confirmed one
         self.history: list[str] = []
 
-    async def register_at_node(self, binds: bool, node: int, place: NodeAddress) -> bool:
+    async def register_at_node(self, adds_binding: bool, node: int, address: NodeAddress) -> bool:
         """Register or unregister at a node and return True if the response is 200."""
-        operation = RegisterOperation(self.cseq + 1, binds, node, time.time())
-        answer = await self.send_register(EXPIRES if binds else 0, PATIENCE_S, place)
+        operation = RegisterOperation(self.cseq + 1, adds_binding, node, time.time())
+        answer = await self.send_register(EXPIRES if adds_binding else 0, WAIT_TIMEOUT_S, address)
         status = answer.status if answer else 0
         self._note(operation, status)
         return status == 200
@@ -106,8 +111,8 @@ class RegistrationLoad:
     """All phones of a run and their counters."""
 
     def __init__(self, places: dict[int, NodeAddress], seed: int, roaming: bool) -> None:
-        self.places, self.roaming = places, roaming
-        self.chance = random.Random(seed)
+        self.node_addresses, self.phones_use_any_node = places, roaming
+        self.rng = random.Random(seed)
         self.telephones: list[RecordingRegistrant] = []
         self.acknowledged = self.refused = self.unanswered = 0
         self.stopped = asyncio.Event()
@@ -115,10 +120,10 @@ class RegistrationLoad:
     async def create_and_register_phones(self, quiet: int, busy: int) -> None:
         """Create and register all phones. The `quiet` ones send nothing afterwards."""
         lines = [
-            await SharedPhoneSocket.open(next(iter(self.places.values())), PHONES_IP)
+            await SharedPhoneSocket.open(next(iter(self.node_addresses.values())), PHONES_IP)
             for _ in range(8)
         ]
-        nodes = list(self.places)
+        nodes = list(self.node_addresses)
         for number in range(quiet + busy):
             kind = "quiet" if number < quiet else "busy"
             home = nodes[number % len(nodes)]
@@ -137,21 +142,21 @@ class RegistrationLoad:
     async def _run_phone(self, telephone: RecordingRegistrant) -> None:
         avoided = 0
         while not self.stopped.is_set():
-            await asyncio.sleep(self.chance.uniform(0.1, 0.9))
-            if (phase := time.monotonic() % WAVE_S) > BUSY_S:
-                await asyncio.sleep(WAVE_S - phase + self.chance.uniform(0, BUSY_S))
+            await asyncio.sleep(self.rng.uniform(0.1, 0.9))
+            if (phase := time.monotonic() % BURST_PERIOD_S) > BURST_DURATION_S:
+                await asyncio.sleep(BURST_PERIOD_S - phase + self.rng.uniform(0, BURST_DURATION_S))
             if self.stopped.is_set():
                 return
             node = telephone.home
-            if self.roaming:
-                node = self.chance.choice([each for each in self.places if each != avoided])
-            done = await self._register_and_count(telephone, self.chance.random() < 0.6, node)
+            if self.phones_use_any_node:
+                node = self.rng.choice([each for each in self.node_addresses if each != avoided])
+            done = await self._register_and_count(telephone, self.rng.random() < 0.6, node)
             avoided = 0 if done else node
 
     async def _register_and_count(
         self, telephone: RecordingRegistrant, binds: bool, node: int
     ) -> bool:
-        done = await telephone.register_at_node(binds, node, self.places[node])
+        done = await telephone.register_at_node(binds, node, self.node_addresses[node])
         self.acknowledged += done
         if telephone.unanswered:
             self.unanswered += 1
@@ -172,11 +177,11 @@ class RegistrationLoad:
 # -- the run --------------------------------------------------------------------------------------
 
 
-HEALED_S: Final = 5.0
-GIVE_UP_S: Final = 60.0
-REPORT_S: Final = 0.3  # maximum age of a node's status report
-AFTER_S: Final = 2.0  # minimum duration of load after the fault
-QUIET, BUSY = 300, 100
+MAX_CONVERGENCE_S: Final = 5.0
+CONVERGENCE_TIMEOUT_S: Final = 60.0
+MAX_STATUS_AGE_S: Final = 0.3  # maximum age of a node's status report
+LOAD_AFTER_FAULT_S: Final = 2.0  # minimum duration of load after the fault
+QUIET_PHONE_COUNT, BUSY_PHONE_COUNT = 300, 100
 ScenarioResult = dict[str, Any]
 
 
@@ -196,17 +201,17 @@ class ScenarioRun:
 
     async def run_scenario(self, seconds: float) -> ScenarioResult:
         """Run the scenario under load and return the results."""
-        await self.load.create_and_register_phones(QUIET, BUSY)
+        await self.load.create_and_register_phones(QUIET_PHONE_COUNT, BUSY_PHONE_COUNT)
         await asyncio.to_thread(wait_for_convergence, self.nodes)
         running = asyncio.create_task(self.load.run())
         await asyncio.sleep(1.5)
         if self.scenario.phones_stop_early:
-            wait_s = max(1.0, seconds - PATIENCE_S - 1.0)
+            wait_s = max(1.0, seconds - WAIT_TIMEOUT_S - 1.0)
             asyncio.get_running_loop().call_later(wait_s, self.load.stopped.set)
         await asyncio.to_thread(self.scenario.fault, self.links, self.nodes, seconds)
         healed = time.monotonic()
         first = await asyncio.to_thread(wait_until_nodes_agree, self.nodes, healed)
-        await asyncio.sleep(max(0.0, healed + AFTER_S - time.monotonic()))
+        await asyncio.sleep(max(0.0, healed + LOAD_AFTER_FAULT_S - time.monotonic()))
         self.load.stopped.set()
         await running
         stopped = time.monotonic()
@@ -233,9 +238,9 @@ class ScenarioRun:
 
 def wait_until_nodes_agree(nodes: list[FaultInjectionNode], since: float) -> float | None:
     """Wait until all nodes agree; return the seconds from `since`, or None on timeout."""
-    while (found := time.monotonic() - since) < GIVE_UP_S:
+    while (found := time.monotonic() - since) < CONVERGENCE_TIMEOUT_S:
         if are_nodes_in_sync(nodes):
-            time.sleep(REPORT_S)  # the status reports may be stale
+            time.sleep(MAX_STATUS_AGE_S)  # the status reports may be stale
             if are_nodes_in_sync(nodes):
                 return round(found, 2)
         time.sleep(0.05)
@@ -254,7 +259,7 @@ def run_fault_scenario(
                 node.start(30.0)
             wait_for_convergence(nodes)
             run = ScenarioRun(scenario, links, nodes, args.seed)
-            with links.in_namespace(PHONES):
+            with links.in_namespace(PHONES_NAMESPACE):
                 found = asyncio.run(run.run_scenario(args.seconds))
             found["table_clean"] = all(node.run_table_check().returncode == 0 for node in nodes)
         finally:
@@ -268,16 +273,16 @@ def run_fault_scenario(
     return found
 
 
-def passes_all_checks(found: ScenarioResult) -> bool:
+def passes_all_checks(result: ScenarioResult) -> bool:
     """Return True if a scenario's results pass all checks."""
-    equal_s = found["equal_s"]
+    equal_s = result["equal_s"]
     return (
         equal_s is not None
-        and equal_s <= HEALED_S
-        and found["equal_after_load_s"] is not None
-        and not (found["lost"] or found["resurrected"] or found["internal_errors"])
-        and not found["refused"]
-        and found["table_clean"]
+        and equal_s <= MAX_CONVERGENCE_S
+        and result["equal_after_load_s"] is not None
+        and not (result["lost"] or result["resurrected"] or result["internal_errors"])
+        and not result["refused"]
+        and result["table_clean"]
     )
 
 
@@ -309,7 +314,7 @@ def main() -> int:
                 results[name] = found = run_fault_scenario(SCENARIOS[name], args, Path(folder))
             except NamespacesNotPermitted as error:
                 print(error, file=sys.stderr)
-                return NOT_PERMITTED
+                return EXIT_NOT_PERMITTED
         print(name, json.dumps(found), flush=True)
     print(f"\n{'scenario':22} {'acknowledged':>12} {'lost':>5} {'resurrected':>11} {'equal':>7}")
     for name, found in results.items():

@@ -40,15 +40,15 @@ from workers.storage.setup import create_tables
 # -- A Galera cluster of MariaDB servers on this machine, and haproxy in front of them ------------
 
 
-PROVIDERS = ("/usr/lib/galera/libgalera_smm.so", "/usr/lib/libgalera_smm.so")
-START_S, SYNCED_S = 10.0, 60.0
+GALERA_LIBRARY_PATHS = ("/usr/lib/galera/libgalera_smm.so", "/usr/lib/libgalera_smm.so")
+HAPROXY_START_TIMEOUT_S, SYNC_TIMEOUT_S = 10.0, 60.0
 SYNC_WAIT = "SET%20SESSION%20wsrep_sync_wait=3"  # wait for commits made on other nodes
 # Faster failure detection than Galera's default of about five seconds.
 FAST_TIMEOUTS = (
     "evs.keepalive_period=PT0.3S;evs.suspect_timeout=PT1.5S;evs.inactive_check_period=PT0.3S;"
     "evs.inactive_timeout=PT3S;evs.install_timeout=PT3S"
 )
-HAPROXY = """global
+HAPROXY_CONFIG = """global
     stats socket {folder}/haproxy.stats
 defaults
     mode tcp
@@ -66,7 +66,7 @@ listen database
 
 def galera_library_path() -> str:
     """Return the path of the library from Debian's galera-4, or "" if it is not installed."""
-    return next((path for path in PROVIDERS if Path(path).exists()), "")
+    return next((path for path in GALERA_LIBRARY_PATHS if Path(path).exists()), "")
 
 
 class GaleraNode(MariaDb):
@@ -80,13 +80,13 @@ class GaleraNode(MariaDb):
             for place in (folder, *folder.rglob("*")):
                 shutil.chown(place, "mysql")
             self.user = ["--user=mysql"]
-        self.address_here = f"{address}:{free_port()}"
-        self.transfer = f"{address}:{free_port()}"
-        self.increment = f"{address}:{free_port()}"
+        self.replication_address = f"{address}:{free_port()}"
+        self.sst_address = f"{address}:{free_port()}"
+        self.ist_address = f"{address}:{free_port()}"
 
     def set_cluster_peers(self, peers: list[str]) -> None:
         """Set the peers to join at the next start; with none, bootstrap a new cluster."""
-        host = self.address_here.partition(":")[0]
+        host = self.replication_address.partition(":")[0]
         self.options = (
             "--wsrep-on=ON",
             f"--wsrep-provider={galera_library_path()}",
@@ -95,9 +95,9 @@ class GaleraNode(MariaDb):
             f"--wsrep-node-address={host}",
             f"--wsrep-node-name={host}",
             "--wsrep-sst-method=rsync",
-            f"--wsrep-sst-receive-address={self.transfer}",
-            f"--wsrep-provider-options=gmcast.listen_addr=tcp://{self.address_here};"
-            f"ist.recv_addr={self.increment};{FAST_TIMEOUTS}",
+            f"--wsrep-sst-receive-address={self.sst_address}",
+            f"--wsrep-provider-options=gmcast.listen_addr=tcp://{self.replication_address};"
+            f"ist.recv_addr={self.ist_address};{FAST_TIMEOUTS}",
             "--binlog-format=ROW",
             "--innodb-autoinc-lock-mode=2",
             *(() if peers else ("--wsrep-new-cluster",)),
@@ -110,7 +110,7 @@ class GaleraNode(MariaDb):
         except subprocess.CalledProcessError:
             return ""
 
-    def _answers(self) -> bool:
+    def _accepts_queries(self) -> bool:
         return (
             self.wsrep_status("ready") == "ON"
             and self.wsrep_status("local_state_comment") == "Synced"
@@ -135,7 +135,7 @@ class GaleraCluster:
     def start(self) -> None:
         """Start the nodes one after the other, then HAProxy."""
         for number, node in enumerate(self.nodes):
-            node.set_cluster_peers([peer.address_here for peer in self.nodes[:number]])
+            node.set_cluster_peers([peer.replication_address for peer in self.nodes[:number]])
             node.start()
         servers = "\n".join(
             f"    server node{number} 127.0.0.1:{node.port} check"
@@ -143,12 +143,14 @@ class GaleraCluster:
         )
         file = self.folder / "haproxy.cfg"
         file.write_text(
-            HAPROXY.format(folder=self.folder, port=self.port, servers=servers, idle=self.idle)
+            HAPROXY_CONFIG.format(
+                folder=self.folder, port=self.port, servers=servers, idle=self.idle
+            )
         )
         with (self.folder / "haproxy.log").open("ab") as log:
             words = ["haproxy", "-db", "-f", str(file)]
             self.haproxy = subprocess.Popen(words, stdout=log, stderr=log)
-        deadline = time.monotonic() + START_S
+        deadline = time.monotonic() + HAPROXY_START_TIMEOUT_S
         while not self._is_open():
             assert time.monotonic() < deadline, "haproxy does not listen"
             time.sleep(0.05)
@@ -164,7 +166,9 @@ class GaleraCluster:
     def restart_node(self, number: int) -> None:
         """Restart a node, which catches up from the others."""
         node = self.nodes[number]
-        node.set_cluster_peers([peer.address_here for peer in self.nodes if peer is not node])
+        node.set_cluster_peers(
+            [peer.replication_address for peer in self.nodes if peer is not node]
+        )
         node.start()
 
     def url(self, database: str) -> str:
@@ -180,7 +184,7 @@ class GaleraCluster:
 
     def wait_synced(self) -> None:
         """Wait until all running nodes have applied their receive queue."""
-        deadline = time.monotonic() + SYNCED_S
+        deadline = time.monotonic() + SYNC_TIMEOUT_S
         for node in self.nodes:
             while node.wsrep_status("local_recv_queue") not in {"0", ""}:
                 assert time.monotonic() < deadline, "a server of the cluster does not catch up"
@@ -206,9 +210,9 @@ def is_installed() -> bool:
 # -- the run --------------------------------------------------------------------------------------
 
 
-ANSWER = re.compile(r"SIP/2.0 (\d+).*Call-ID: (\w+)-(\w+)\r.*CSeq: (\d+)", re.DOTALL)
-MODES = ("single-instance-sql-write-through", "sql-only")
-PATIENCE_S = 3.0  # response timeout of a round; longer than wait_seconds
+RESPONSE_PATTERN = re.compile(r"SIP/2.0 (\d+).*Call-ID: (\w+)-(\w+)\r.*CSeq: (\d+)", re.DOTALL)
+STORAGE_MODES = ("single-instance-sql-write-through", "sql-only")
+WAIT_TIMEOUT_S = 3.0  # response timeout of a round; longer than wait_seconds
 RECOVERY_S = 60.0
 
 
@@ -224,7 +228,7 @@ class ConflictingRegistrants:
         self.phones = [create_phone_for_node(node) for node in nodes]
         self.users = [f"u{number}" for number in range(users)]
         self.cseq = 0
-        self.answers: Counter[int] = Counter()
+        self.status_counts: Counter[int] = Counter()
         # (user, server) -> last CSeq that got a 200
         self.confirmed: dict[tuple[str, str], int] = {}
         self.silence = self.longest = 0.0
@@ -238,19 +242,19 @@ class ConflictingRegistrants:
                 phone.send(said.replace(b"Call-ID: call-", b"Call-ID: server%d-" % number))
         waiting, good = len(self.users) * len(self.phones), False
         began = time.monotonic()
-        while waiting and (left := began + PATIENCE_S - time.monotonic()) > 0:
+        while waiting and (left := began + WAIT_TIMEOUT_S - time.monotonic()) > 0:
             for sock in select.select([phone.sock for phone in self.phones], [], [], left)[0]:
-                found = ANSWER.match(sock.recv(65_535).decode())
+                found = RESPONSE_PATTERN.match(sock.recv(65_535).decode())
                 if found is None:  # a NAT keepalive, sent because source port and Contact differ
                     continue
                 status, server, user, cseq = found.groups()
-                self.answers[int(status)] += 1
+                self.status_counts[int(status)] += 1
                 waiting -= int(cseq) == self.cseq
                 if status == "200":
                     good = True
                     self.confirmed[user, server] = int(cseq)
         if waiting:
-            self.answers[0] += waiting
+            self.status_counts[0] += waiting
         took = time.monotonic() - began
         self.silence = 0.0 if good else self.silence + took
         self.longest = max(self.longest, self.silence)
@@ -335,12 +339,12 @@ def check_storage_mode(
 
         def part(name: str, seconds: float, alive: int = -1) -> None:
             refused, before = cluster.count_conflicts(), retried_transactions(nodes)
-            writers.answers.clear()
+            writers.status_counts.clear()
             writers.longest = 0.0
             rounds = writers.run(seconds)
             broken = writers.lost_registrations(cluster, alive) if alive >= 0 else []
             print(
-                f"{mode}, {name}: {rounds} rounds, answers {dict(writers.answers)}, "
+                f"{mode}, {name}: {rounds} rounds, answers {dict(writers.status_counts)}, "
                 f"refused by Galera {max(0, cluster.count_conflicts() - refused)}, repeated "
                 f"{retried_transactions(nodes) - before}, longest without a 200 "
                 f"{writers.longest:.1f} s",
@@ -348,16 +352,16 @@ def check_storage_mode(
             )
             failures.extend(f"{mode}, {name}: {each}" for each in broken)
 
-        wait_for(lambda: writers.run(0.01) and writers.answers[200], RECOVERY_S)
+        wait_for(lambda: writers.run(0.01) and writers.status_counts[200], RECOVERY_S)
         part("both write", args.seconds, 0)
-        if set(writers.answers) != {200}:
-            failures.append(f"{mode}: conflicts are answered {dict(writers.answers)}")
+        if set(writers.status_counts) != {200}:
+            failures.append(f"{mode}: conflicts are answered {dict(writers.status_counts)}")
         if mode == "sql-only" and (missed := count_missed_lookups(nodes, 50)):
             failures.append(f"{mode}: {missed} of 50 registrations were not seen by the other")
         for death in range(args.deaths):
             cluster.kill_node(death % 3)
             part(f"death of database {death % 3 + 1}", args.seconds, (death + 1) % 3)
-            if not writers.answers[200]:
+            if not writers.status_counts[200]:
                 failures.append(f"{mode}: nobody took over from database {death % 3 + 1}")
             cluster.restart_node(death % 3)
         cluster.kill_node(0)
@@ -366,8 +370,8 @@ def check_storage_mode(
         cluster.nodes[2].sql("SET GLOBAL wsrep_provider_options = 'pc.bootstrap=YES'")
         cluster.restart_node(0)
         cluster.restart_node(1)
-        writers.answers.clear()
-        wait_for(lambda: writers.run(0.01) and writers.answers[200], RECOVERY_S)
+        writers.status_counts.clear()
+        wait_for(lambda: writers.run(0.01) and writers.status_counts[200], RECOVERY_S)
         part("all back", args.seconds / 2, 0)
         writers.close()
     return failures
@@ -385,7 +389,9 @@ def main() -> int:
         cluster.start()
         create_tables(cluster.url("sipherd"))
         failures = [
-            wrong for mode in MODES for wrong in check_storage_mode(folder, cluster, mode, args)
+            wrong
+            for mode in STORAGE_MODES
+            for wrong in check_storage_mode(folder, cluster, mode, args)
         ]
     finally:
         cluster.stop()

@@ -62,32 +62,36 @@ from workers.tables.shared_files import PROCESSES_FILE
 
 POLL_S = 0.002
 SLOW_POLL_S = 0.02  # poll interval for several roles; faster polling would use half a CPU
-PATIENCE_S = 5.0  # timeout for the replacement process to exist
-BOOT_S = 20.0  # timeout for its first heartbeat
+WAIT_TIMEOUT_S = 5.0  # timeout for the replacement process to exist
+FIRST_HEARTBEAT_TIMEOUT_S = 20.0  # timeout for its first heartbeat
 EARLY_KILL_RATIO = 0.2  # fraction killed before their first heartbeat; the rest make progress
-ROW = struct.Struct("<I4xQQ104x")  # row of processes.table: pid, started_at, heartbeat
+PROCESS_ROW_STRUCT = struct.Struct(
+    "<I4xQQ104x"
+)  # row of processes.table: pid, started_at, heartbeat
 
 
 class ProcessKiller:
     """Kills the processes of each role one at a time, with all roles in parallel."""
 
-    def __init__(self, server: Sipherd, chance: random.Random, pause_s: float) -> None:
-        self.server, self.chance, self.pause_s = server, chance, pause_s
+    def __init__(self, server: Sipherd, rng: random.Random, pause_s: float) -> None:
+        self.server, self.rng, self.pause_s = server, rng, pause_s
         self.expected_counts = {
             role: len(pids) for role, pids in processes.child_pids_by_role(server.pid).items()
         }
         self.replaced: dict[str, list[float]] = defaultdict(list)  # milliseconds
-        self.up: dict[str, list[float]] = defaultdict(list)  # milliseconds to the first heartbeat
+        self.heartbeat_delays_ms: dict[str, list[float]] = defaultdict(
+            list
+        )  # milliseconds to the first heartbeat
         self.not_replaced = 0
         self.kills = 0
         self.poll_s = POLL_S
-        self._left = 0
-        self._seen: dict[str, list[int]] = {}
-        self._seen_at = 0.0
+        self._kills_left = 0
+        self._cached_children: dict[str, list[int]] = {}
+        self._children_cached_at = 0.0
 
     async def kill(self, roles: list[str], kills: int, on_kill: Callable[[str], object]) -> None:
         """Kill processes of the given roles, `kills` times in total."""
-        self._left = kills
+        self._kills_left = kills
         self.poll_s = POLL_S if len(roles) == 1 else SLOW_POLL_S
         await asyncio.gather(*(self._keep_killing(role, on_kill) for role in roles))
 
@@ -98,25 +102,25 @@ class ProcessKiller:
         """
         pause_s = self.pause_s
         while True:
-            await asyncio.sleep(self.chance.uniform(0.0, 2 * pause_s))
-            if self._left <= 0:
+            await asyncio.sleep(self.rng.uniform(0.0, 2 * pause_s))
+            if self._kills_left <= 0:
                 return
             victims = processes.child_pids_by_role(self.server.pid).get(role)
             if not victims:
                 continue  # not replaced, which has already been counted
-            victim = self.chance.choice(victims)
-            self._left -= 1
+            victim = self.rng.choice(victims)
+            self._kills_left -= 1
             os.kill(victim, signal.SIGKILL)
             killed = time.monotonic()
             self.kills += 1
             on_kill(role)
             await self._await_replacement(role, victim, killed)
-            if self.chance.random() > EARLY_KILL_RATIO:
+            if self.rng.random() > EARLY_KILL_RATIO:
                 await self._await_heartbeat(role, killed)
             pause_s = max(self.pause_s, time.monotonic() - killed)
 
     async def _await_replacement(self, role: str, victim: int, killed: float) -> None:
-        while time.monotonic() < killed + PATIENCE_S:
+        while time.monotonic() < killed + WAIT_TIMEOUT_S:
             pids = self._children_by_role().get(role, [])
             if victim not in pids and len(pids) == self.expected_counts[role]:
                 self.replaced[role].append(1e3 * (time.monotonic() - killed))
@@ -125,20 +129,20 @@ class ProcessKiller:
         self.not_replaced += 1
 
     async def _await_heartbeat(self, role: str, killed: float) -> None:
-        while time.monotonic() < killed + BOOT_S:
+        while time.monotonic() < killed + FIRST_HEARTBEAT_TIMEOUT_S:
             pids = set(self._children_by_role().get(role, []))
             if len(pids) == self.expected_counts[role] and pids <= pids_with_heartbeat(self.server):
-                self.up[role].append(1e3 * (time.monotonic() - killed))
+                self.heartbeat_delays_ms[role].append(1e3 * (time.monotonic() - killed))
                 return
             await asyncio.sleep(2 * self.poll_s)
         self.not_replaced += 1
 
     def _children_by_role(self) -> dict[str, list[int]]:
         """Return the children by role, cached briefly for concurrent callers."""
-        if time.monotonic() > self._seen_at + self.poll_s / 2:
-            self._seen = processes.child_pids_by_role(self.server.pid)
-            self._seen_at = time.monotonic()
-        return self._seen
+        if time.monotonic() > self._children_cached_at + self.poll_s / 2:
+            self._cached_children = processes.child_pids_by_role(self.server.pid)
+            self._children_cached_at = time.monotonic()
+        return self._cached_children
 
 
 def pids_with_heartbeat(server: Sipherd) -> set[int]:
@@ -148,8 +152,10 @@ def pids_with_heartbeat(server: Sipherd) -> set[int]:
     """
     with (server.runtime_dir / PROCESSES_FILE).open("rb") as file:
         file.seek(layout.HEADER_BYTES)
-        rows = file.read(64 * ROW.size)
-    found = ROW.iter_unpack(rows[: len(rows) // ROW.size * ROW.size])
+        rows = file.read(64 * PROCESS_ROW_STRUCT.size)
+    found = PROCESS_ROW_STRUCT.iter_unpack(
+        rows[: len(rows) // PROCESS_ROW_STRUCT.size * PROCESS_ROW_STRUCT.size]
+    )
     return {pid for pid, started_at, heartbeat in found if pid and heartbeat != started_at}
 
 
@@ -158,14 +164,25 @@ def pids_with_heartbeat(server: Sipherd) -> set[int]:
 
 REPLACED_P99_MS = 100.0
 MIN_KILLS_FOR_P99 = 100  # kills needed for a 99th percentile
-WORKER = "udp worker"
+WORKER_ROLE = "udp worker"
 ROLES = (
-    *(WORKER, "storage", "clusterer", "timekeeper", "control", "lookups", "notifier", "tracer"),
+    *(
+        WORKER_ROLE,
+        "storage",
+        "clusterer",
+        "timekeeper",
+        "control",
+        "lookups",
+        "notifier",
+        "tracer",
+    ),
 )
-PROBES = 12
+OPTIONS_PROBE_COUNT = 12
 CAPACITY = 20_000
 DATABASE = "storm.db"
-DIALOGS = '[dialog]\nenabled = true\ncapacity = 20_000\ndelete_delay = 2\ncdr_file = "cdr.jsonl"\n'
+DIALOG_SETTINGS = (
+    '[dialog]\nenabled = true\ncapacity = 20_000\ndelete_delay = 2\ncdr_file = "cdr.jsonl"\n'
+)
 ALL_ROLES_SETTINGS = """
 [registrar]
 retry_after = 1
@@ -200,34 +217,34 @@ class KillStormRun:
     def on_kill(self, role: str) -> None:
         """Count the calls in setup at a kill, and probe the server if a worker was killed."""
         self.in_setup_at_kills += self.traffic.calls_in_setup_count
-        if role == WORKER:
+        if role == WORKER_ROLE:
             self.traffic.spawn(self.measure_recovery_time(time.monotonic()))
         if self.killer.kills % 50 == 0:
-            said = f"{self.killer.kills} kills, {len(self.traffic.tally.failures)} failures"
+            said = f"{self.killer.kills} kills, {len(self.traffic.counters.failures)} failures"
             print(said, file=sys.stderr, flush=True)
 
     async def measure_recovery_time(self, killed: float) -> None:
         """Send OPTIONS right after a kill and record the time until the last response."""
         last = 0.0
         answers: asyncio.Queue[float] = asyncio.Queue()
-        for number in range(PROBES):
+        for number in range(OPTIONS_PROBE_COUNT):
             line = self.traffic.lines[number % len(self.traffic.lines)]
             name = f"probe-{killed:.6f}-{number}"
-            line.owners[name] = lambda _: answers.put_nowait(time.monotonic())
+            line.handlers_by_call_id[name] = lambda _: answers.put_nowait(time.monotonic())
             line.send_options_ping(name)
             await asyncio.sleep(0.001)
         got = 0
         try:
-            while got < PROBES:
+            while got < OPTIONS_PROBE_COUNT:
                 last = await asyncio.wait_for(answers.get(), killed + 3 - time.monotonic())
                 got += 1
         except TimeoutError:
-            self.lost_probes += PROBES - got
+            self.lost_probes += OPTIONS_PROBE_COUNT - got
         if got:
             self.serving.append(1e3 * (last - killed))
         for line in self.traffic.lines:
-            for number in range(PROBES):
-                line.owners.pop(f"probe-{killed:.6f}-{number}", None)
+            for number in range(OPTIONS_PROBE_COUNT):
+                line.handlers_by_call_id.pop(f"probe-{killed:.6f}-{number}", None)
 
     async def run(self) -> None:
         """Run the kills under load and let the traffic finish."""
@@ -250,12 +267,14 @@ def latency_summary_ms(values: list[float]) -> dict[str, float]:
 
 def make_servers(args: argparse.Namespace, folder: Path) -> tuple[Sipherd, ClusterNode | None]:
     """Create the server under test and its cluster peer, if the roles need one."""
-    if args.roles == [WORKER]:
+    if args.roles == [WORKER_ROLE]:
         return Sipherd(folder, capacity=CAPACITY), None
     lookups = json.dumps("lookups" in args.roles)
-    settings = ALL_ROLES_SETTINGS.format(database=folder / DATABASE, lookups=lookups) + DIALOGS
+    settings = (
+        ALL_ROLES_SETTINGS.format(database=folder / DATABASE, lookups=lookups) + DIALOG_SETTINGS
+    )
     create_tables(f"sqlite:///{folder / DATABASE}")
-    return make_cluster_pair(folder, CAPACITY, (settings, DIALOGS), ("location", "dialogs"))
+    return make_cluster_pair(folder, CAPACITY, (settings, DIALOG_SETTINGS), ("location", "dialogs"))
 
 
 def read_database_contacts(file: Path) -> dict[str, set[str]]:
@@ -268,17 +287,17 @@ def read_database_contacts(file: Path) -> dict[str, set[str]]:
 
 
 def final_accounting(
-    storm: KillStormRun, folder: Path, other: ClusterNode | None
+    storm: KillStormRun, folder: Path, peer_node: ClusterNode | None
 ) -> dict[str, Any]:
     """Check the bindings in every store, the CDRs and the leftover dialogs."""
     traffic, server = storm.traffic, storm.server
     found: dict[str, Any] = {"bindings": compare_bindings(traffic, read_contacts_by_user(server))}
-    if other is None:
+    if peer_node is None:
         return found
     found["in_database"] = compare_bindings(traffic, read_database_contacts(folder / DATABASE))
     assert isinstance(server, ClusterNode)
-    found["nodes_equal"] = wait_until(lambda: are_in_sync(server, other), 30)
-    found["on_other_node"] = compare_bindings(traffic, read_contacts_by_user(other))
+    found["nodes_equal"] = wait_until(lambda: are_in_sync(server, peer_node), 30)
+    found["on_other_node"] = compare_bindings(traffic, read_contacts_by_user(peer_node))
     wait_until(lambda: len(read_cdr_call_ids(server, traffic)) >= len(traffic.ended), 30, 0.5)
     written = Counter(read_cdr_call_ids(server, traffic))
     found["calls_ended"] = len(traffic.ended)
@@ -294,12 +313,16 @@ def read_cdr_call_ids(server: Sipherd, traffic: BackgroundTraffic) -> list[str]:
     return [row["call_id"] for row in read_cdrs(server.directory) if row["call_id"] in ours]
 
 
-def is_accounting_correct(found: dict[str, Any]) -> bool:
+def is_accounting_correct(accounting: dict[str, Any]) -> bool:
     """Return True if no binding, CDR or dialog is missing or left over."""
-    places = [found[name] for name in ("bindings", "in_database", "on_other_node") if name in found]
+    places = [
+        accounting[name]
+        for name in ("bindings", "in_database", "on_other_node")
+        if name in accounting
+    ]
     wrong = [place for place in places if place["missing"] or place["surplus"]]
-    left = found.get("wrong_records") or found.get("calls_left")
-    return found.get("nodes_equal", True) and not (wrong or left)
+    left = accounting.get("wrong_records") or accounting.get("calls_left")
+    return accounting.get("nodes_equal", True) and not (wrong or left)
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
@@ -325,7 +348,10 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         "kills_by_role": {role: len(times) for role, times in storm.killer.replaced.items()},
         "seconds": round(time.monotonic() - began, 1),
         "replaced": replaced,
-        "up": {role: latency_summary_ms(values) for role, values in storm.killer.up.items()},
+        "up": {
+            role: latency_summary_ms(values)
+            for role, values in storm.killer.heartbeat_delays_ms.items()
+        },
         "serving": latency_summary_ms(storm.serving),
         "not_replaced": storm.killer.not_replaced,
         "lost_probes": storm.lost_probes,
@@ -342,11 +368,11 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     good = (
         alive
         and check.returncode == 0
-        and not storm.traffic.tally.failures
-        and not storm.traffic.tally.merged
+        and not storm.traffic.counters.failures
+        and not storm.traffic.counters.merged
         and not storm.killer.not_replaced
         and is_accounting_correct(found)
-        and (not is_timed or replaced[WORKER]["p99_ms"] <= REPLACED_P99_MS)
+        and (not is_timed or replaced[WORKER_ROLE]["p99_ms"] <= REPLACED_P99_MS)
     )
     return report, good
 
@@ -372,6 +398,6 @@ if __name__ == "__main__":
         seed=int(time.time()),
     )
     parser.add_argument(
-        "--roles", type=parse_roles_option, default=[WORKER], help="all, or some by name"
+        "--roles", type=parse_roles_option, default=[WORKER_ROLE], help="all, or some by name"
     )
     sys.exit(run_and_report(run, parser.parse_args()))

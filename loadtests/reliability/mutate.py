@@ -41,9 +41,9 @@ from loadtests.phones.mutations import (
 )
 from loadtests.results.command import build_option_parser
 
-BATCH = 50  # fewer than the smallest receive buffer holds
-REST = 190.0  # longer than any timer runs (Timer C: 181 s)
-SLOPE_LIMIT = 1_000_000
+BATCH_SIZE = 50  # fewer than the smallest receive buffer holds
+TIMER_EXPIRY_WAIT_S = 190.0  # longer than any timer runs (Timer C: 181 s)
+MAX_GROWTH_BYTES_PER_MILLION = 1_000_000
 # messages; at 200,000, first use of pages still adds 3 to 8 MB per million
 MIN_COUNT_FOR_MEMORY = 1_000_000
 
@@ -80,10 +80,10 @@ class FuzzMessageSender:
         )
 
     def send_batch(self) -> None:
-        """Send `BATCH` mutated messages."""
-        chance = self.mutator.chance
+        """Send `BATCH_SIZE` mutated messages."""
+        chance = self.mutator.rng
         done = 0
-        while done < BATCH:
+        while done < BATCH_SIZE:
             self.number += 1
             good = instantiate_template(chance.choice(self.templates), self.number)
             mutant = self.mutator.mutate(good, chance.choice(self.templates))
@@ -119,7 +119,7 @@ class FuzzMessageSender:
         with suppress(OSError):
             self.callee.send(answer)
 
-    def wait_until_batch_read(self, patience: float = 8.0) -> None:
+    def wait_until_batch_read(self, timeout_s: float = 8.0) -> None:
         """Send valid OPTIONS on several Call-IDs and wait, to confirm the batch has been read."""
         names = []
         for _ in range(4):
@@ -127,7 +127,7 @@ class FuzzMessageSender:
             text = instantiate_template(self.options, self.number)
             names.append((b"mutant-%d@" % (10_000_000 + self.number), text))
         began, resend = time.monotonic(), 0.0
-        while names and time.monotonic() < began + patience:
+        while names and time.monotonic() < began + timeout_s:
             if time.monotonic() >= resend:
                 resend = time.monotonic() + 0.5
                 for _, text in names:
@@ -152,7 +152,7 @@ class FuzzMessageSender:
             if time.monotonic() > said + 20:
                 said = time.monotonic()
                 print(f"{self.sent} sent", file=sys.stderr, flush=True)
-            if self.number % 500 < BATCH:
+            if self.number % 500 < BATCH_SIZE:
                 self.register_callee()
 
 
@@ -203,7 +203,7 @@ def run(args: argparse.Namespace, folder: Path, private: bool) -> tuple[dict[str
     }
     good = not (exited or sender.unanswered or report["tracebacks"])
     judged = args.rest and args.count >= MIN_COUNT_FOR_MEMORY
-    return report, good and (not judged or slope < SLOPE_LIMIT)
+    return report, good and (not judged or slope < MAX_GROWTH_BYTES_PER_MILLION)
 
 
 def main() -> int:
@@ -211,7 +211,7 @@ def main() -> int:
     parser.add_argument(
         "--rest",
         type=float,
-        default=REST,
+        default=TIMER_EXPIRY_WAIT_S,
         help="seconds of silence before memory is read; 0: do not judge memory",
     )
     args = parser.parse_args()

@@ -38,10 +38,10 @@ from loadtests.reliability.guessing import PasswordGuesser
 from loadtests.results.command import build_option_parser
 
 REGISTERS_PER_S, CALLS_PER_S = 200, 30
-LEAST_S = 1.0
+MIN_MEASUREMENT_S = 1.0
 MAX_P99_RATIO = 3.0  # allowed ratio of the p99 during an outage to the p99 before it
-NOISE_MS = 20.0  # allowance for other load on the machine
-DRAIN_S = 60.0
+LATENCY_ALLOWANCE_MS = 20.0  # allowance for other load on the machine
+BACKLOG_DRAIN_TIMEOUT_S = 60.0
 POLICY = """
 from proxy.api.request import Request
 
@@ -75,7 +75,7 @@ algorithms = ["SHA-256"]
 """
 DISK_MIB = 220
 # Rows that fill the tables' existing pages and are not valid bindings or dialogs.
-JUNK = (
+FILLER_ROWS_SQL = (
     "INSERT INTO location (contact, expires) VALUES ('x', 1);",
     "INSERT INTO dialog (dlg_id, callid, from_uri, from_tag, to_uri, to_tag, caller_cseq, "
     "callee_cseq, caller_ping_cseq, callee_ping_cseq, caller_sock, callee_sock, state, start_time, "
@@ -92,13 +92,13 @@ class OutageRun:
         self.database, self.users, self.name = database, users, name
         self.server = Sipherd(folder, settings=SETTINGS.format(urls=json.dumps(urls)))
         (folder / "policy.py").write_text(POLICY)
-        self.found: dict[str, Any] = {}
+        self.results: dict[str, Any] = {}
         self.failures: list[str] = []
         self.unknown_users = 0
 
     def measure_traffic_latency(self, name: str, seconds: float) -> dict[str, Any]:
         """Register and then call as known users for `seconds`, and return the latencies."""
-        each = max(LEAST_S, seconds / 2)
+        each = max(MIN_MEASUREMENT_S, seconds / 2)
         said: dict[str, Any] = {"seconds": seconds}
         for mode, rate, more in (
             ("refresh", REGISTERS_PER_S, ("-a", PASSWORD)),
@@ -111,7 +111,7 @@ class OutageRun:
             if report["gave_up"] or report["refused"] or report["statuses"]:
                 self.failures.append(f"{name}: {mode}: {report}")
             said[mode] = {key: report[key] for key in ("done", "p50_ms", "p99_ms", "max_ms")}
-        self.found[name] = said
+        self.results[name] = said
         return said
 
     def run_outage(
@@ -120,14 +120,14 @@ class OutageRun:
         seconds: float,
         begin: Callable[[], object],
         end: Callable[[], object],
-        stranger: bool = True,
+        with_unknown_user: bool = True,
     ) -> None:
         """Measure load before and during an outage, end the outage, and wait for the backlog."""
         before = self.measure_traffic_latency(f"before {name}", min(seconds, 10.0))
         begin()
         ends = time.monotonic() + seconds
         during = self.measure_traffic_latency(name, seconds)
-        if stranger:
+        if with_unknown_user:
             self.check_unknown_user(name)
         time.sleep(max(0.0, ends - time.monotonic()))
         during["pending"] = self.server.ctl("db_status")["pending"]
@@ -138,7 +138,7 @@ class OutageRun:
         during["drained_after_s"] = round(time.monotonic() - started, 1)
         for mode in ("refresh", "call"):
             had, has = before[mode]["p99_ms"], during[mode]["p99_ms"]
-            if has > max(MAX_P99_RATIO * had, had + NOISE_MS):
+            if has > max(MAX_P99_RATIO * had, had + LATENCY_ALLOWANCE_MS):
                 self.failures.append(f"{name}: {mode}: p99 {had} ms before, {has} ms during")
 
     def first_database_status(self) -> dict[str, Any]:
@@ -148,7 +148,7 @@ class OutageRun:
 
     def wait_for_drain(self) -> bool:
         """Wait for the backlog to be written; return False on timeout."""
-        return wait_until(self.has_drained, DRAIN_S, 0.2)
+        return wait_until(self.has_drained, BACKLOG_DRAIN_TIMEOUT_S, 0.2)
 
     def has_drained(self) -> bool:
         """Return True if the first database is in use and up to date."""
@@ -176,7 +176,7 @@ class OutageRun:
             for aor, contacts in self.server.bindings().items()
             for each in contacts
         }
-        self.found["registered"] = len(shown)
+        self.results["registered"] = len(shown)
         if stored != shown:
             self.failures.append(f"rows differ: {sorted(stored ^ shown)[:4]}")
         wait_until(lambda: not self.server.ctl("dlg_list")["Dialogs"], 10)
@@ -200,7 +200,7 @@ def run_server_and_check(run: OutageRun) -> Iterator[None]:
 def fill_database_disk(database: MariaDb) -> None:
     """Fill the database's disk and then the free space in its tables."""
     fill_disk(database.folder)
-    for row in JUNK:
+    for row in FILLER_ROWS_SQL:
         with suppress(subprocess.CalledProcessError):  # the client fails once the table is full
             while True:
                 database.sql(row * 50, "sipherd")
@@ -250,7 +250,7 @@ def measure_all_outages(args: argparse.Namespace) -> tuple[dict[str, Any], list[
         second = OutageRun(Path(folder), users.database, [users.url, spare], args.users)
         with run_server_and_check(second):
             check_database_failover(second, users, args.other)
-        return run.found | second.found, run.failures + second.failures
+        return run.results | second.results, run.failures + second.failures
 
 
 def check_database_failover(run: OutageRun, users: SubscriberDatabase, seconds: float) -> None:
@@ -263,7 +263,7 @@ def check_database_failover(run: OutageRun, users: SubscriberDatabase, seconds: 
         database.start()
 
     begin = partial(database.signal, signal.SIGKILL)
-    run.run_outage("failover", seconds, begin, end, stranger=False)
+    run.run_outage("failover", seconds, begin, end, with_unknown_user=False)
 
 
 def main() -> int:

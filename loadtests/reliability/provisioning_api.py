@@ -31,7 +31,7 @@ from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
 from loadtests.machine.ports import free_port
 from loadtests.nodes.api_client import TOKEN, ApiClient, Reply, control_settings
-from loadtests.nodes.api_effects import Effects, routing_settings
+from loadtests.nodes.api_effects import ApiEffectsScenario, routing_settings
 from loadtests.nodes.pair import ClusterNode, make_cluster_pair
 from loadtests.nodes.servers import wait_for
 from loadtests.results.command import Report, build_option_parser, run_and_report
@@ -137,7 +137,7 @@ def check_database_kind(kind: str, folder: Path, args: argparse.Namespace) -> tu
                 if not (folder / CLIENT_PACKAGE).exists():
                     generate_client(api, folder)
                 client = GeneratedClient(api.port)
-                effects = Effects(client, [(node.host, node.port) for node in nodes])
+                effects = ApiEffectsScenario(client, [(node.host, node.port) for node in nodes])
                 effects.run()
                 assert client.expect(200, "GET", "users") == api.expect(200, "GET", "users")
                 report[f"{layout}_peer_delay_max_s"] = round(max(effects.peer_delays), 2)

@@ -44,7 +44,7 @@ from loadtests.results.samples import (
 )
 
 CAPACITY = 20_000
-ROUTING = '[routing]\nscript = "policy.py"\n'
+ROUTING_SETTINGS = '[routing]\nscript = "policy.py"\n'
 BROKEN_SETTINGS = (  # (old text, new text)
     ("[node]", "this is no TOML\n[node]"),
     ("[workers]", "[registrar]\nnonsense = 1\n[workers]"),
@@ -60,12 +60,12 @@ BROKEN_POLICIES = (
     "async def on_request(request):\n    pass\n\ndef self_test():\n    raise ValueError('no')\n",
 )
 BROKEN_EVERY = 3  # every nth reload is broken
-OUTCOMES = ("sipherd:reloads", "sipherd:reloads_refused")
-PATIENCE_S = 20.0
+RELOAD_COUNTER_NAMES = ("sipherd:reloads", "sipherd:reloads_refused")
+WAIT_TIMEOUT_S = 20.0
 POLL_S = 0.01
 MAX_GROWTH_BYTES = 1 << 20
-OPEN_FILES = 5  # allowance for control commands in progress
-SAMPLES = 100
+MAX_OPEN_FILE_GROWTH = 5  # allowance for control commands in progress
+SAMPLE_COUNT = 100
 
 
 class ReloadTestRun:
@@ -78,14 +78,14 @@ class ReloadTestRun:
         slice_s = 4.0 if args.times > 50 else 1.5
         load = TrafficProfile(args.phones, args.calls_per_second, rate, 5_000, slice_s)
         self.traffic = BackgroundTraffic(server, load, random.Random(args.seed))
-        self.breaks = itertools.cycle(
+        self.broken_variants = itertools.cycle(
             [
                 *((self.settings.replace(*pair), "") for pair in BROKEN_SETTINGS),
                 *(("", text) for text in BROKEN_POLICIES),
             ]
         )
         self.revision = 1
-        self.wrong: list[str] = []
+        self.problems: list[str] = []
         self.durations_s: list[float] = []
         self.samples: list[ResourceSample] = []
 
@@ -99,43 +99,43 @@ class ReloadTestRun:
     async def reload(self, number: int) -> None:
         """Send SIGHUP and wait until the reload is rejected or applied in every process."""
         broken = number % BROKEN_EVERY == BROKEN_EVERY - 1
-        self.write_config_files(number, *(next(self.breaks) if broken else ()))
+        self.write_config_files(number, *(next(self.broken_variants) if broken else ()))
         before = self.reload_counts()
         began = time.monotonic()
         os.kill(self.server.pid, signal.SIGHUP)
         while (after := self.reload_counts()) == before:
-            if time.monotonic() > began + PATIENCE_S:
-                self.wrong.append(f"reload {number}: neither taken nor refused")
+            if time.monotonic() > began + WAIT_TIMEOUT_S:
+                self.problems.append(f"reload {number}: neither taken nor refused")
                 return
             await asyncio.sleep(POLL_S)
         self.durations_s.append(time.monotonic() - began)
         taken, refused = (now - then for now, then in zip(after, before, strict=True))
         if (taken, refused) != ((0, 1) if broken else (1, 0)):
-            self.wrong.append(f"reload {number}: {taken} taken, {refused} refused")
+            self.problems.append(f"reload {number}: {taken} taken, {refused} refused")
         self.revision += taken
         while set(config_revisions(self.server).values()) != {self.revision}:
-            if time.monotonic() > began + PATIENCE_S:
-                self.wrong.append(f"reload {number}: editions {config_revisions(self.server)}")
+            if time.monotonic() > began + WAIT_TIMEOUT_S:
+                self.problems.append(f"reload {number}: editions {config_revisions(self.server)}")
                 return
             await asyncio.sleep(POLL_S)
 
     def reload_counts(self) -> tuple[int, int]:
         """Return the numbers of applied and rejected reloads."""
-        found = read_statistics(self.server, *OUTCOMES)
-        return found[OUTCOMES[0]], found[OUTCOMES[1]]
+        found = read_statistics(self.server, *RELOAD_COUNTER_NAMES)
+        return found[RELOAD_COUNTER_NAMES[0]], found[RELOAD_COUNTER_NAMES[1]]
 
     async def run(self) -> None:
         """Run all reloads under load and let the traffic finish."""
         await self.traffic.prepare()
         self.traffic.start()
         await asyncio.sleep(1.0)
-        every = max(1, self.args.times // SAMPLES)
+        every = max(1, self.args.times // SAMPLE_COUNT)
         for number in range(self.args.times):
             await self.reload(number)
             if number % every == 0:
                 self.samples.append(take_sample(self.server, float(number)))
             if number % 50 == 49:
-                said = f"{number + 1} reloads, {len(self.wrong)} went wrong"
+                said = f"{number + 1} reloads, {len(self.problems)} went wrong"
                 print(said, file=sys.stderr, flush=True)
             await asyncio.sleep(self.args.pause)
         # leave valid files, because `sipherd ctl` reads them too
@@ -157,7 +157,7 @@ def count_retransmissions(report: dict[str, Any]) -> int:
 def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     (folder / "policy.py").write_text((ROOT / "conf" / "routing.py").read_text())
-    server = Sipherd(folder, capacity=CAPACITY, settings=ROUTING)
+    server = Sipherd(folder, capacity=CAPACITY, settings=ROUTING_SETTINGS)
     began = time.monotonic()
     with server:
         rate = args.rate or half_of_capacity(server)
@@ -175,7 +175,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         "seconds": round(time.monotonic() - began, 1),
         "rate": round(rate),
         "edition": reloads.revision,
-        "wrong": reloads.wrong[:20],
+        "wrong": reloads.problems[:20],
         "reload_p50_s": round(ordered[len(ordered) // 2], 3) if ordered else None,
         "reload_max_s": round(ordered[-1], 3) if ordered else None,
         "bindings": bindings,
@@ -190,13 +190,13 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         draw_samples(reloads.samples, args.picture, f"{args.times} reloads")
     good = (
         alive
-        and not reloads.wrong
-        and not reloads.traffic.tally.failures
+        and not reloads.problems
+        and not reloads.traffic.counters.failures
         and not (bindings["missing"] or bindings["surplus"])
         and count_retransmissions(report) <= args.repetitions
         and not any(restarts.values())
         and max(grew.values(), default=0) < MAX_GROWTH_BYTES
-        and max(files.values(), default=0) < OPEN_FILES
+        and max(files.values(), default=0) < MAX_OPEN_FILE_GROWTH
     )
     return report, good
 

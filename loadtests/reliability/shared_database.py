@@ -91,10 +91,10 @@ mode = "single-instance-sql-{mode}"
 interval_seconds = 0.3
 wait_seconds = 1.0
 """
-WAVES: Final = 4  # per round
+BATCHES_PER_ROUND: Final = 4  # per round
 RESPONSE_TIMEOUT_S: Final = 15.0  # response timeout; a running server always responds
-RECOVERY_S: Final = 240.0  # generous, because the machine may be busy
-SETTLED_S: Final = 10.0  # time for each server to learn of the other's removals
+RECOVERY_TIMEOUT_S: Final = 240.0  # generous, because the machine may be busy
+SETTLE_TIMEOUT_S: Final = 10.0  # time for each server to learn of the other's removals
 
 
 class SharedDatabaseSite:
@@ -124,11 +124,11 @@ class SharedDatabaseSite:
         process = self.nodes[at].process
         return process.pid if process is not None and process.poll() is None else 0
 
-    def apply_random_event(self, chance: random.Random) -> None:
+    def apply_random_event(self, rng: random.Random) -> None:
         """Apply one random failure or recovery."""
-        at = chance.randrange(2)
+        at = rng.randrange(2)
         node = self.nodes[at]
-        event = chance.choice(("cut", "mend", "storage", "server", "database"))
+        event = rng.choice(("cut", "mend", "storage", "server", "database"))
         self.events[event] += 1
         if event in {"cut", "mend"}:
             self.set_database_link_cut(at, event == "cut")
@@ -155,7 +155,7 @@ class SharedDatabaseSite:
             if not self.server_pid(at):
                 self.nodes[at].start()
         for node in self.nodes:
-            wait_for(lambda node=node: try_ul_flush(node), RECOVERY_S)
+            wait_for(lambda node=node: try_ul_flush(node), RECOVERY_TIMEOUT_S)
 
     def stored_cseq_by_user(self) -> dict[str, int]:
         """Return the CSeq of each user in the database."""
@@ -200,19 +200,19 @@ def registered_users(node: Node) -> set[str]:
 class Phones:
     """Phones that use both servers and record the responses that they got."""
 
-    def __init__(self, site: SharedDatabaseSite, users: int, chance: random.Random) -> None:
-        self.site, self.chance = site, chance
+    def __init__(self, site: SharedDatabaseSite, users: int, rng: random.Random) -> None:
+        self.site, self.rng = site, rng
         self.sockets = [Phone("", ("127.0.0.1", node.port)) for node in site.nodes]
         self.users = [f"u{number}" for number in range(users)]
         self.cseq = 0
-        self.answers: Counter[int] = Counter()
+        self.status_counts: Counter[int] = Counter()
         # Per user: the possible registration states, and the last CSeq that got a 200.
         self.possible_states = {user: {False} for user in self.users}
         self.acknowledged = dict.fromkeys(self.users, 0)
 
     def send_register_wave(self) -> None:
         """Register or unregister half of the users at once; retry failures at the other server."""
-        chance = self.chance
+        chance = self.rng
         comes = {user: chance.random() < 0.6 for user in self.users if chance.random() < 0.5}
         asked = {user: chance.randrange(2) for user in comes}
         refused = self.send_registers(asked, comes, chance.randrange(3))
@@ -245,7 +245,7 @@ class Phones:
             waiting -= refused
             if failures:
                 failures -= 1
-                self.site.apply_random_event(self.chance)
+                self.site.apply_random_event(self.rng)
         return refused | waiting
 
     def next_response(self) -> tuple[int, str] | None:
@@ -255,7 +255,7 @@ class Phones:
             found = Packet(sockets[ready[0]].receive_raw() or b"")
             # Skip NAT keepalives, which are sent when source port and Contact differ.
             if found.status >= 200 and found.get("cseq").startswith(f"{self.cseq} "):
-                self.answers[found.status] += 1
+                self.status_counts[found.status] += 1
                 return found.status, found.get("call-id").removeprefix("call-")
         return None
 
@@ -278,14 +278,14 @@ class Phones:
 def run_one_round(phones: Phones) -> list[str]:
     """Run waves with faults, restore everything, and return the inconsistencies."""
     site = phones.site
-    for _ in range(WAVES):
+    for _ in range(BATCHES_PER_ROUND):
         phones.send_register_wave()
     site.restore_all()
-    ends = time.monotonic() + SETTLED_S
+    ends = time.monotonic() + SETTLE_TIMEOUT_S
     while (wrong := phones.inconsistencies()) and time.monotonic() < ends:
         time.sleep(0.1)
     for number, node in enumerate(site.nodes, 1):
-        wait_for(lambda node=node: try_ul_sync(node), RECOVERY_S)
+        wait_for(lambda node=node: try_ul_sync(node), RECOVERY_TIMEOUT_S)
         differs = registered_users(node) ^ set(site.stored_cseq_by_user())
         wrong += [f"server {number} and the rows differ: {user}" for user in sorted(differs)]
     return wrong
@@ -303,7 +303,7 @@ def run(
         for number in range(1, rounds + 1):
             if wrong := run_one_round(phones):
                 return [f"{mode}, round {number}: {each}" for each in wrong]
-        print(f"{mode}: {rounds} rounds, {dict(site.events)}, answers {dict(phones.answers)}")
+        print(f"{mode}: {rounds} rounds, {dict(site.events)}, answers {dict(phones.status_counts)}")
         return []
     finally:
         phones.close()

@@ -38,7 +38,12 @@ from loadtests.nodes.servers import DOMAIN, ServerFailed, wait_until
 from loadtests.phones.agents import Callee, IncomingCall, OutgoingCall, Registrant, TrafficCounters
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import SharedPhoneSocket
-from loadtests.reliability.takeover import HOME, HOME_IP, behind_a_nat, sipherd_binary_path
+from loadtests.reliability.takeover import (
+    HOME_IP,
+    HOME_NAMESPACE,
+    behind_a_nat,
+    sipherd_binary_path,
+)
 from loadtests.results.command import build_option_parser, run_and_report
 from workers.storage.setup import create_tables
 
@@ -49,27 +54,31 @@ from workers.storage.setup import create_tables
 
 
 PASSWORD = "not-a-secret"
-PATIENCE_S = 2.0  # timeout before switching sites
+WAIT_TIMEOUT_S = 2.0  # timeout before switching sites
 
 
 class CustomerPhone(Callee):
     """A customer's phone, which answers every call at once."""
 
-    def __init__(self, user: str, line: SharedPhoneSocket, sites: list[tuple[str, int]]) -> None:
-        super().__init__(line, TrafficCounters(), random.Random())
+    def __init__(
+        self, user: str, phone_socket: SharedPhoneSocket, sites: list[tuple[str, int]]
+    ) -> None:
+        super().__init__(phone_socket, TrafficCounters(), random.Random())
         self.user, self.sites = user, cycle(sites)
-        self.home = Registrant(user, line, self.tally, login=Credentials(user, PASSWORD))
+        self.registrant = Registrant(
+            user, phone_socket, self.counters, login=Credentials(user, PASSWORD)
+        )
         self.login = Credentials(user, PASSWORD)  # for INVITEs
         self.challenged = 0  # outgoing calls that were challenged
         self.registered_at = 0.0
-        line.server = next(self.sites)
+        phone_socket.server = next(self.sites)
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
         await self.send_final_response(call)
 
     async def register(self) -> bool:
         """Register once with digest authentication; return True on 200."""
-        answer = await self.home.send_register(600, PATIENCE_S)
+        answer = await self.registrant.send_register(600, WAIT_TIMEOUT_S)
         if answer is None or answer.status != 200:
             return False
         self.registered_at = time.monotonic()
@@ -81,12 +90,12 @@ class CustomerPhone(Callee):
             if await self.register():
                 await asyncio.sleep(interval)
             else:
-                self.line.server = next(self.sites)
-                self.home.restart()
+                self.phone_socket.server = next(self.sites)
+                self.registrant.restart()
 
     async def call(self, user: str) -> tuple[int, OutgoingCall]:
         """Call a user and return the final status (0 on timeout) and the call."""
-        call = OutgoingCall(self.line, user, "call", self.tally, self.chance, self.login)
+        call = OutgoingCall(self.phone_socket, user, "call", self.counters, self.rng, self.login)
         status = await call.connect()
         self.challenged += call.dialog.cseq > 1
         return status, call
@@ -95,9 +104,9 @@ class CustomerPhone(Callee):
 # -- the run --------------------------------------------------------------------------------------
 
 
-ADDRESSES: Final = ("10.77.0.10", "10.77.0.20")  # virtual IPs of the sites
-SITES: Final = ((1, 2), (3, 4))
-QUIET_S: Final = 5.0  # duration of the baseline measurement without faults
+SITE_VIRTUAL_IPS: Final = ("10.77.0.10", "10.77.0.20")  # virtual IPs of the sites
+NODES_BY_SITE: Final = ((1, 2), (3, 4))
+BASELINE_DURATION_S: Final = 5.0  # duration of the baseline measurement without faults
 POLICY: Final = """
 from proxy.routing.request import Request
 
@@ -175,7 +184,7 @@ class Sites:
                 [(user, DOMAIN, PASSWORD) for user in users],
             )
         self.machines: dict[int, SimulatedHost] = {}
-        for site, numbers in enumerate(SITES):
+        for site, numbers in enumerate(NODES_BY_SITE):
             for number in numbers:
                 machine = SimulatedHost(
                     network, number, folder, keepalived.build_boot_script(sipherd_binary_path())
@@ -183,7 +192,9 @@ class Sites:
                 self.machines[number] = machine
                 machine.disk.joinpath("sipherd.toml").write_text(build_node_config(site, number))
                 machine.disk.joinpath("policy.py").write_text(POLICY.replace("LIMIT", str(limit)))
-                text = keepalived.build_keepalived_config(virtual=ADDRESSES[site], router=site + 1)
+                text = keepalived.build_keepalived_config(
+                    virtual=SITE_VIRTUAL_IPS[site], router=site + 1
+                )
                 machine.disk.joinpath("keepalived.conf").write_text(text)
                 copy(everybody, machine.disk)
 
@@ -198,13 +209,13 @@ class Sites:
     def are_serving(self) -> bool:
         return all(
             self.run_sipherd(number, "health") == "serving" for number in self.machines
-        ) and all(self.virtual_ip_holder(site) for site in range(len(SITES)))
+        ) and all(self.virtual_ip_holder(site) for site in range(len(NODES_BY_SITE)))
 
     def virtual_ip_holder(self, site: int) -> int:
         """Return the node that holds a site's virtual IP, or 0 if none does."""
-        for number in SITES[site]:
+        for number in NODES_BY_SITE[site]:
             found = self.machines[number].run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
-            if f" {ADDRESSES[site]}/" in found:
+            if f" {SITE_VIRTUAL_IPS[site]}/" in found:
                 return number
         return 0
 
@@ -251,11 +262,11 @@ def build_node_config(site: int, number: int) -> str:
         domain=DOMAIN,
         site=site + 1,
         own=node_static_address(number),
-        virtual=ADDRESSES[site],
-        first=ADDRESSES[0],
-        second=ADDRESSES[1],
-        partner=links(each for each in SITES[site] if each != number),
-        others=links(each for pair in SITES for each in pair if each != number),
+        virtual=SITE_VIRTUAL_IPS[site],
+        first=SITE_VIRTUAL_IPS[0],
+        second=SITE_VIRTUAL_IPS[1],
+        partner=links(each for each in NODES_BY_SITE[site] if each != number),
+        others=links(each for pair in NODES_BY_SITE for each in pair if each != number),
     )
 
 
@@ -322,7 +333,7 @@ async def call_across_sites(sites: Sites, phones: list[CustomerPhone]) -> dict[s
     await asyncio.to_thread(wait_until, lambda: recorded() == wanted, 20.0, 0.2)
     await asyncio.sleep(2.0)  # give duplicates time to appear
     rang = [
-        one in callee.calls and not callee.tally.merged
+        one in callee.calls and not callee.counters.merged
         for (_, callee), one in zip(pairs, ids, strict=True)
     ]
     return {
@@ -345,16 +356,16 @@ async def power_off_first_site(
     staying = [asyncio.ensure_future(one.stay_registered(args.interval)) for one in phones]
     caller, *others = spared
     watch = SiteMonitor(others)
-    line = await SharedPhoneSocket.open((ADDRESSES[1], 5060), HOME_IP)
+    line = await SharedPhoneSocket.open((SITE_VIRTUAL_IPS[1], 5060), HOME_IP)
     staying += [
         asyncio.ensure_future(watch.keep_pinging(line)),
         asyncio.ensure_future(watch.keep_calling()),
     ]
     holder = await asyncio.to_thread(sites.virtual_ip_holder, 0)
-    await asyncio.sleep(QUIET_S)
+    await asyncio.sleep(BASELINE_DURATION_S)
     seen = {"other_site_before": watch.results()}
     watch.reset()
-    for what, number in (("server", holder), ("site", sum(SITES[0]) - holder)):
+    for what, number in (("server", holder), ("site", sum(NODES_BY_SITE[0]) - holder)):
         await asyncio.to_thread(sites.machines[number].cut_power)
         began = time.monotonic()
         status, call = await caller.call(lost[0].user)
@@ -383,7 +394,7 @@ def seconds_since(began: float) -> float:
 
 async def run_phases(sites: Sites, users: list[str], args: argparse.Namespace) -> dict[str, Any]:
     """Register the phones, run the calls and the outages, and return the results."""
-    both = [(address, 5060) for address in ADDRESSES]
+    both = [(address, 5060) for address in SITE_VIRTUAL_IPS]
     phones = []
     for number, user in enumerate(users):
         first = number % 2
@@ -404,7 +415,7 @@ async def run_phases(sites: Sites, users: list[str], args: argparse.Namespace) -
         }
     finally:
         for phone in phones:
-            phone.line.close()
+            phone.phone_socket.close()
 
 
 def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
@@ -415,7 +426,7 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
         sites = Sites(network, folder, args.phones, users)
         try:
             sites.start()
-            with network.in_namespace(HOME):
+            with network.in_namespace(HOME_NAMESPACE):
                 seen = asyncio.run(run_phases(sites, users, args))
         finally:
             sites.stop()

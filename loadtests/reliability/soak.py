@@ -28,7 +28,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd
 from loadtests.phones.agents import Registrant
 from loadtests.phones.traffic import (
-    LINES,
+    SOCKET_COUNT,
     BackgroundTraffic,
     TrafficProfile,
     compare_bindings,
@@ -77,8 +77,8 @@ class SoakTestRun:
         self.traffic = BackgroundTraffic(server, load, chance)
         self.sender = FuzzMessageSender(server, args.seed, private)
         self.samples: list[ResourceSample] = []
-        self.busy: list[float] = []  # the server's CPU time at each sample
-        self.forgotten = 0
+        self.cpu_seconds: list[float] = []  # the server's CPU time at each sample
+        self.abandoned_bindings = 0
 
     async def run(self) -> None:
         """Run all traffic concurrently and take samples for the requested time."""
@@ -96,7 +96,7 @@ class SoakTestRun:
         )
         while (at := time.monotonic() - began) < 60 * self.args.minutes:
             self.samples.append(take_sample(self.server, at, tuple(METRICS)))
-            self.busy.append(processes.tree_cpu_seconds(self.server.pid))
+            self.cpu_seconds.append(processes.tree_cpu_seconds(self.server.pid))
             self._print_progress(at)
             await asyncio.sleep(self.args.every)
         await self.traffic.finish()
@@ -105,7 +105,7 @@ class SoakTestRun:
         last = self.samples[-1]
         memory = sum(last.memory_by_process.values()) / MEGABYTE
         figures = ", ".join(f"{last.metrics.get(name, 0)} {word}" for name, word in METRICS.items())
-        failures = len(self.traffic.tally.failures)
+        failures = len(self.traffic.counters.failures)
         line = f"{at:6.0f} s: {memory:.1f} MB, {figures}, {failures} failures"
         print(line, file=sys.stderr, flush=True)
 
@@ -114,9 +114,9 @@ class SoakTestRun:
         traffic = self.traffic
         while not traffic.stopping:
             await asyncio.sleep(1 / ABANDONED_PER_SECOND)
-            self.forgotten += 1
-            line = traffic.lines[self.forgotten % LINES]
-            phone = Registrant(f"ghost{self.forgotten}", line, traffic.tally)
+            self.abandoned_bindings += 1
+            line = traffic.lines[self.abandoned_bindings % SOCKET_COUNT]
+            phone = Registrant(f"ghost{self.abandoned_bindings}", line, traffic.counters)
             traffic.spawn(phone.register(ABANDONED_EXPIRES_S))
 
     async def _send_mutated_messages(self) -> None:
@@ -177,7 +177,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         "samples": len(soak.samples),
         **found,
         **traffic_report(soak.traffic),
-        "forgotten": soak.forgotten,
+        "forgotten": soak.abandoned_bindings,
         "spoilt": soak.sender.sent,
         "good_unanswered": soak.sender.unanswered,
         **counted,
@@ -194,7 +194,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         (flat or args.minutes < args.judge_from)
         and alive
         and check.returncode == 0
-        and not (soak.traffic.tally.failures or soak.sender.unanswered or tracebacks)
+        and not (soak.traffic.counters.failures or soak.sender.unanswered or tracebacks)
         and not counted["sipherd:restarts"]
         and not (bindings["missing"] or bindings["surplus"])
     )
@@ -203,7 +203,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
 
 def build_cpu_usage_panel(soak: SoakTestRun) -> ChartPanel:
     """Return a chart panel of the CPU usage between consecutive samples."""
-    samples, busy = soak.samples, soak.busy
+    samples, busy = soak.samples, soak.cpu_seconds
     spans = list(zip(samples, samples[1:], busy, busy[1:], strict=False))
     used = [max(0.0, (b - a) / (late.elapsed_s - early.elapsed_s)) for early, late, a, b in spans]
     return ChartPanel("processors", {"": used}, [late.elapsed_s for _, late, _, _ in spans])

@@ -38,9 +38,9 @@ from loadtests.databases.mariadb import MariaDb
 from loadtests.databases.sql_server import USER
 from loadtests.machine.hosts import SimulatedHost
 from loadtests.machine.namespaces import (
-    NOT_PERMITTED,
-    PHONES,
+    EXIT_NOT_PERMITTED,
     PHONES_IP,
+    PHONES_NAMESPACE,
     VIRTUAL_IP,
     NamespaceNetwork,
     NamespacesNotPermitted,
@@ -60,12 +60,12 @@ from loadtests.results.command import build_option_parser
 # must end as its phones intend, and every user that got a 200 must be reachable.
 
 
-KINDS: Final = ("caller", "callee", "reinvite", "unacked", "answered", "cancelled")
-LINES: Final = 4
-PROBE_S: Final = 0.02
-REGISTER_S: Final = 0.1
-STEADY_S: Final = 3.0  # time without a gap after which the outage is over
-PATIENCE_S: Final = 60.0
+CALL_KINDS: Final = ("caller", "callee", "reinvite", "unacked", "answered", "cancelled")
+SOCKET_COUNT: Final = 4
+PING_INTERVAL_S: Final = 0.02
+REGISTER_INTERVAL_S: Final = 0.1
+RECOVERED_AFTER_S: Final = 3.0  # time without a gap after which the outage is over
+WAIT_TIMEOUT_S: Final = 60.0
 
 
 class PhoneGroup:
@@ -73,7 +73,7 @@ class PhoneGroup:
 
     def __init__(self, server: tuple[str, int], host: str, calls: int) -> None:
         self.server, self.host, self.count = server, host, calls
-        self.tally, self.moment = TrafficCounters(), FailoverEvents()
+        self.counters, self.failover_events = TrafficCounters(), FailoverEvents()
         self.calls: list[FailoverCall] = []
         self.tasks: list[asyncio.Task[Any]] = []
         self.new_users: list[Registrant] = []
@@ -85,20 +85,24 @@ class PhoneGroup:
         """Establish all calls, or leave them ringing, and start pinging and registering."""
         open_line = lambda: SharedPhoneSocket.open(self.server, self.host)  # noqa: E731
         chance = random.Random(7)
-        callers = [await open_line() for _ in range(LINES)]
+        callers = [await open_line() for _ in range(SOCKET_COUNT)]
         phones = [
-            FailoverCallee(await open_line(), self.tally, chance, self.moment) for _ in range(LINES)
+            FailoverCallee(await open_line(), self.counters, chance, self.failover_events)
+            for _ in range(SOCKET_COUNT)
         ]
-        users = [Registrant(f"callee{n}", one.line, self.tally) for n, one in enumerate(phones)]
+        users = [
+            Registrant(f"callee{n}", one.phone_socket, self.counters)
+            for n, one in enumerate(phones)
+        ]
         await asyncio.gather(*(user.register(3600) for user in users))
         for number in range(self.count):
-            at, kind = number % LINES, KINDS[number % len(KINDS)]
+            at, kind = number % SOCKET_COUNT, CALL_KINDS[number % len(CALL_KINDS)]
             call = FailoverCall(callers[at], users[at].user, kind, phones[at])
             self.calls.append(call)
             self.tasks.append(asyncio.ensure_future(call.run()))
             await asyncio.sleep(0.02)
         await asyncio.wait_for(
-            asyncio.gather(*(call.ready_for_failover.wait() for call in self.calls)), PATIENCE_S
+            asyncio.gather(*(call.ready_for_failover.wait() for call in self.calls)), WAIT_TIMEOUT_S
         )
         self.tasks += [
             asyncio.ensure_future(self.keep_pinging(await open_line())),
@@ -117,7 +121,7 @@ class PhoneGroup:
         line.default_handler = self.on_probe_response
         for number in range(1_000_000):
             line.send_options_ping(f"p{number}")
-            await asyncio.sleep(PROBE_S)
+            await asyncio.sleep(PING_INTERVAL_S)
 
     def on_probe_response(self, answer: Packet) -> None:
         if answer.status != 200:
@@ -129,32 +133,35 @@ class PhoneGroup:
         if gap > 0.3:
             self.gap_ended_at = now
 
-    async def register_new_users(self, line: SharedPhoneSocket) -> None:
+    async def register_new_users(self, phone_socket: SharedPhoneSocket) -> None:
         """Register new users continuously."""
-        line.default_handler = partial(respond_in_dialog, line, is_up=True)
+        phone_socket.default_handler = partial(respond_in_dialog, phone_socket, is_up=True)
         pending = set()
         for number in range(1_000_000):
-            if self.moment.moved.is_set():
+            if self.failover_events.virtual_ip_moved.is_set():
                 break
-            one = Registrant(f"new{number}", line, self.tally)
+            one = Registrant(f"new{number}", phone_socket, self.counters)
             self.new_users.append(one)
             pending.add(asyncio.ensure_future(one.register(3600)))
-            await asyncio.sleep(REGISTER_S)
+            await asyncio.sleep(REGISTER_INTERVAL_S)
         await asyncio.gather(*pending)
 
     async def finish_and_report(self) -> dict[str, Any]:
         """Wait for recovery, end all calls, send a MESSAGE to each new user; return the results."""
         began = time.monotonic()
-        while time.monotonic() < began + PATIENCE_S:
+        while time.monotonic() < began + WAIT_TIMEOUT_S:
             now = time.monotonic()
-            if now - max(self.gap_ended_at, began) > STEADY_S and now - self.answered_at < 0.3:
+            if (
+                now - max(self.gap_ended_at, began) > RECOVERED_AFTER_S
+                and now - self.answered_at < 0.3
+            ):
                 break
             await asyncio.sleep(0.05)
         silence = max(self.longest_outage_s, time.monotonic() - self.answered_at)
-        self.moment.leaving.set()
-        self.moment.moved.set()
+        self.failover_events.about_to_fail.set()
+        self.failover_events.virtual_ip_moved.set()
         await asyncio.sleep(1.0)
-        self.moment.release.set()
+        self.failover_events.release.set()
         probe, grow = self.tasks[-2:]
         await asyncio.wait([*self.tasks[:-2], grow], timeout=70)
         probe.cancel()
@@ -164,19 +171,21 @@ class PhoneGroup:
         return {
             "silence_s": round(silence, 2),
             "calls": self.count,
-            "calls_lost": self.count - self.tally.answered - self.tally.cancelled,
+            "calls_lost": self.count - self.counters.answered - self.counters.cancelled,
             "registrations": len(registered),
             "registrations_lost": reached.count(False),
             "refused": self.refused,
-            "failures": self.tally.failures[:5],
+            "failures": self.counters.failures[:5],
         }
 
-    async def is_reachable(self, line: SharedPhoneSocket, user: str) -> bool:
+    async def is_reachable(self, phone_socket: SharedPhoneSocket, user: str) -> bool:
         """Return True if a MESSAGE reaches a registered user, retrying after 503."""
         uri, who = f"sip:{user}@{DOMAIN}", f"<sip:probe@{DOMAIN}>;tag=m"
         for number in range(MAX_RETRIES):
-            text = build_request(line, "MESSAGE", uri, f"m{number}-{user}", 1, who, f"<{uri}>")
-            answer = await UacTransaction(line, text).send_and_await_final(8.0)
+            text = build_request(
+                phone_socket, "MESSAGE", uri, f"m{number}-{user}", 1, who, f"<{uri}>"
+            )
+            answer = await UacTransaction(phone_socket, text).send_and_await_final(8.0)
             if answer is None or answer.status != 503:
                 return answer is not None and answer.status == 200
             await asyncio.sleep(float(answer.get("retry-after") or 1))
@@ -186,11 +195,11 @@ class PhoneGroup:
 # -- the run --------------------------------------------------------------------------------------
 
 
-HOME: Final = "home"
-HOME_IP, ROUTER = "10.99.0.2", "10.99.0.1"
+HOME_NAMESPACE: Final = "home"
+HOME_IP, NAT_ROUTER_IP = "10.99.0.2", "10.99.0.1"
 KEEPALIVED: Final = "keepalived"
 LAYOUTS: Final = ("address", KEEPALIVED, "database", "service")
-WITHOUT_DATABASE: Final = ("address", KEEPALIVED)
+LAYOUTS_WITHOUT_DATABASE: Final = ("address", KEEPALIVED)
 SETTINGS: Final = """
 [node]
 id = {number}
@@ -205,7 +214,7 @@ capacity = 10_000
 enabled = true
 capacity = 1_000
 """
-CLUSTER: Final = """
+CLUSTER_SETTINGS: Final = """
 [cluster]
 bind = "tcp://{own}:5555"
 peers = {{ {other_number} = "tcp://{other}:5555" }}
@@ -214,13 +223,13 @@ insecure = true
 seed = true
 seed_fallback_interval = 1
 """
-SHARED: Final = """db_mode = "realtime"
+SHARED_DATABASE_SETTINGS: Final = """db_mode = "realtime"
 [storage]
 urls = ["{database}"]
 mode = "single-instance-sql-write-through"
 """
 # With two nodes, `consensus` may be shorter than `token`; see corosync.conf(5).
-COROSYNC: Final = """
+COROSYNC_CONFIG: Final = """
 totem {{
   version: 2
   cluster_name: takeover
@@ -255,7 +264,7 @@ nodelist {{
 }}
 """
 # Both nodes boot together, so neither needs the default 20 s wait for its peer.
-SERVICES: Final = """
+PACEMAKER_BOOT_SCRIPT: Final = """
 cat >/var/lib/pacemaker/cib/cib.xml <<'END'
 <cib admin_epoch="0" epoch="1" num_updates="0" validate-with="pacemaker-3.0">
   <configuration>
@@ -273,7 +282,7 @@ corosync -f &
 until corosync-cfgtool -s >/dev/null; do sleep 0.1; done
 pacemakerd >/dev/null &
 """
-SHIPPED: Final = ROOT / "conf" / "failover"
+SHIPPED_CONFIG_DIR: Final = ROOT / "conf" / "failover"
 
 
 class HighAvailabilityPair:
@@ -287,14 +296,20 @@ class HighAvailabilityPair:
         self.moves_service, self.has_database = layout == "service", bool(database)
         self.keepalived = layout == KEEPALIVED
         services = (
-            keepalived.build_boot_script(sipherd_binary_path()) if self.keepalived else SERVICES
+            keepalived.build_boot_script(sipherd_binary_path())
+            if self.keepalived
+            else PACEMAKER_BOOT_SCRIPT
         )
         self.machines = {
             number: SimulatedHost(network, number, folder, services) for number in network.nodes
         }
         for number, machine in self.machines.items():
             other = 3 - number
-            text = SETTINGS + (SHARED if database else "") + ("" if self.moves_service else CLUSTER)
+            text = (
+                SETTINGS
+                + (SHARED_DATABASE_SETTINGS if database else "")
+                + ("" if self.moves_service else CLUSTER_SETTINGS)
+            )
             known = {
                 "number": number,
                 "other_number": other,
@@ -309,7 +324,7 @@ class HighAvailabilityPair:
             corosync = machine.disk / "etc" / "corosync"
             corosync.mkdir(parents=True)
             (corosync / "corosync.conf").write_text(
-                COROSYNC.format(
+                COROSYNC_CONFIG.format(
                     token=args.token,
                     consensus=max(150, args.token // 4),
                     first=node_static_address(1),
@@ -344,11 +359,13 @@ class HighAvailabilityPair:
             return "\n".join(map(self.health, self.machines))
         return self.machines[1].run("crm_mon", "-1")
 
-    def wait_for_condition(self, seconds: float, is_so: Callable[[], bool], what: str) -> None:
+    def wait_for_condition(
+        self, seconds: float, condition: Callable[[], bool], description: str
+    ) -> None:
         until = time.monotonic() + seconds
-        while not is_so():
+        while not condition():
             if time.monotonic() > until:
-                raise ServerFailed(f"after {seconds:.0f} s not yet: {what}\n{self.status()}")
+                raise ServerFailed(f"after {seconds:.0f} s not yet: {description}\n{self.status()}")
             time.sleep(0.3)
 
     def virtual_ip_holders(self) -> list[int]:
@@ -382,7 +399,7 @@ class HighAvailabilityPair:
 
 def build_pacemaker_resources(moves: bool) -> str:
     """Return the shipped Pacemaker resources with the test's IP, paths and longer timeouts."""
-    text = (SHIPPED / ("pacemaker-moving.crm" if moves else "pacemaker.crm")).read_text()
+    text = (SHIPPED_CONFIG_DIR / ("pacemaker-moving.crm" if moves else "pacemaker.crm")).read_text()
     server = (
         f"params binary={sipherd_binary_path()} config=/run/sipherd/sipherd.toml user=root "
         "log=/run/sipherd/log"
@@ -448,7 +465,7 @@ def restore_link(pair: HighAvailabilityPair, holder: int) -> None:
         machine.isolate(False)
 
 
-EVENTS: Final[dict[str, Callable[[HighAvailabilityPair, int], None]]] = {
+FAILOVER_EVENTS: Final[dict[str, Callable[[HighAvailabilityPair, int], None]]] = {
     "planned move": move_virtual_ip,
     "standby": put_node_on_standby,
     "killed": kill_active_server,
@@ -459,8 +476,8 @@ EVENTS: Final[dict[str, Callable[[HighAvailabilityPair, int], None]]] = {
     "link cut": partition_nodes,
     "link back": restore_link,
 }
-ONLY_PACEMAKER: Final = ("standby",)
-SPLIT_S: Final = 10.0
+PACEMAKER_ONLY_EVENTS: Final = ("standby",)
+SPLIT_BRAIN_DURATION_S: Final = 10.0
 
 
 async def observe_event(pair: HighAvailabilityPair, event: str, calls: int) -> dict[str, Any]:
@@ -470,14 +487,14 @@ async def observe_event(pair: HighAvailabilityPair, event: str, calls: int) -> d
     (holder,) = await asyncio.to_thread(pair.virtual_ip_holders)
     if event == "link back":
         await asyncio.to_thread(partition_nodes, pair, holder)
-        await asyncio.sleep(SPLIT_S)
+        await asyncio.sleep(SPLIT_BRAIN_DURATION_S)
         crowd.reset_measurements()
     said = {
         f"health_{number}": await asyncio.to_thread(pair.health, number)
         for number in pair.machines
         if event == "link back"
     }
-    await asyncio.to_thread(EVENTS[event], pair, holder)
+    await asyncio.to_thread(FAILOVER_EVENTS[event], pair, holder)
     await asyncio.sleep(2.0)
     seen = await crowd.finish_and_report()
     after = await asyncio.to_thread(pair.virtual_ip_holders)
@@ -487,46 +504,58 @@ async def observe_event(pair: HighAvailabilityPair, event: str, calls: int) -> d
 @contextmanager
 def behind_a_nat(network: NamespaceNetwork) -> Iterator[None]:
     """Create a home network namespace behind a NAT router in the phones' namespace."""
-    home = network.namespace_name(HOME)
+    home = network.namespace_name(HOME_NAMESPACE)
     run_ip_command("netns", "add", home)
     try:
         network.run_ip_command(
-            PHONES, "link", "add", "home", "type", "veth", "peer", "name", "eth0", "netns", home
+            PHONES_NAMESPACE,
+            "link",
+            "add",
+            "home",
+            "type",
+            "veth",
+            "peer",
+            "name",
+            "eth0",
+            "netns",
+            home,
         )
-        network.run_ip_command(PHONES, "addr", "add", f"{ROUTER}/24", "dev", "home")
-        network.run_ip_command(PHONES, "link", "set", "home", "up")
+        network.run_ip_command(
+            PHONES_NAMESPACE, "addr", "add", f"{NAT_ROUTER_IP}/24", "dev", "home"
+        )
+        network.run_ip_command(PHONES_NAMESPACE, "link", "set", "home", "up")
         for words in (
             ("link", "set", "lo", "up"),
             ("addr", "add", f"{HOME_IP}/24", "dev", "eth0"),
             ("link", "set", "eth0", "up"),
-            ("route", "add", "default", "via", ROUTER),
+            ("route", "add", "default", "via", NAT_ROUTER_IP),
         ):
-            network.run_ip_command(HOME, *words)
+            network.run_ip_command(HOME_NAMESPACE, *words)
         rules = (
             "table ip nat { chain out { type nat hook postrouting priority srcnat; "
             f"ip saddr {HOME_IP} masquerade; }}; }}"
         )
-        run_in_namespace(network, PHONES, "sysctl", "-qw", "net.ipv4.ip_forward=1")
-        run_in_namespace(network, PHONES, "nft", rules)
+        run_in_namespace(network, PHONES_NAMESPACE, "sysctl", "-qw", "net.ipv4.ip_forward=1")
+        run_in_namespace(network, PHONES_NAMESPACE, "nft", rules)
         yield
     finally:
         run_ip_command("netns", "del", home)
 
 
-def run_in_namespace(network: NamespaceNetwork, who: str, *words: str) -> None:
+def run_in_namespace(network: NamespaceNetwork, namespace: str, *words: str) -> None:
     """Run a command in a network namespace."""
-    subprocess.run(network.command_in_namespace(who, words), check=True)
+    subprocess.run(network.command_in_namespace(namespace, words), check=True)
 
 
 @contextmanager
 def run_database_if_needed(network: NamespaceNetwork, folder: Path, layout: str) -> Iterator[str]:
     """Run MariaDB in the phones' namespace if the layout needs it; yield its URL or ""."""
-    if layout in WITHOUT_DATABASE:
+    if layout in LAYOUTS_WITHOUT_DATABASE:
         yield ""
         return
     place = folder / "db"
     place.mkdir()
-    with network.in_namespace(PHONES):
+    with network.in_namespace(PHONES_NAMESPACE):
         server = MariaDb(place, "--bind-address=0.0.0.0")
         server.start()
     try:
@@ -548,7 +577,7 @@ def run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dic
             pair = HighAvailabilityPair(layout, network, folder, args, url)
             try:
                 pair.start()
-                with network.in_namespace(HOME):
+                with network.in_namespace(HOME_NAMESPACE):
                     return asyncio.run(observe_event(pair, event, args.calls))
             finally:
                 if args.keep:
@@ -560,7 +589,7 @@ def run_failover_event(layout: str, event: str, args: argparse.Namespace) -> dic
 def main() -> int:
     parser = build_option_parser(
         __doc__,
-        only=("", f"events with this word: {', '.join(EVENTS)}"),
+        only=("", f"events with this word: {', '.join(FAILOVER_EVENTS)}"),
         calls=60,
         token=(1_000, "Corosync's, milliseconds"),
     )
@@ -571,14 +600,14 @@ def main() -> int:
         compileall.compile_dir(ROOT / package, quiet=1)
     lost = 0
     for layout in args.layouts or LAYOUTS:
-        for event in EVENTS:
-            if args.only not in event or (layout == KEEPALIVED and event in ONLY_PACEMAKER):
+        for event in FAILOVER_EVENTS:
+            if args.only not in event or (layout == KEEPALIVED and event in PACEMAKER_ONLY_EVENTS):
                 continue
             try:
                 seen = run_failover_event(layout, event, args)
             except NamespacesNotPermitted as error:
                 print(error, file=sys.stderr)
-                return NOT_PERMITTED
+                return EXIT_NOT_PERMITTED
             print(json.dumps(seen), flush=True)
             lost += seen["calls_lost"] + seen["registrations_lost"]
     return 1 if lost else 0

@@ -31,10 +31,10 @@ from loadtests.nodes.servers import DOMAIN, Sipherd, wait_until
 from loadtests.phones.party import Party, SharedUdpTransport
 from loadtests.phones.wire import Dialog
 from loadtests.reliability.calls import read_cdrs
-from loadtests.reliability.kill_storm import WORKER, ProcessKiller
+from loadtests.reliability.kill_storm import WORKER_ROLE, ProcessKiller
 from loadtests.results.command import build_option_parser, run_and_report
 
-WAYS: Final = {
+POLICY_LINE_BY_CALL_MODE: Final = {
     "plain": "pass",
     "hide": "request.hide(call_id=True)",
     "between": "request.stand_between()",
@@ -84,11 +84,16 @@ cdr_file = "cdr.jsonl"
 [gateways.carrier.members]
 carrier = {{ uri = "sip:{address}", calls = 5_000 }}
 """
-RECORDS: Final = {"blind": 2, "busy": 2, "consulted": 2, "parked": 3}  # CDRs per scenario
-CARRIER: Final = "127.0.0.2"  # otherwise all phones would be identified as the carrier
-MEDIA: Final = "127.0.0.3"
-NUMBER: Final = re.compile(r"\d+")  # scenario number, part of each party's name
-WAIT_S: Final = 90.0  # timeout for a response and for the last CDR
+CDR_COUNT_BY_SCENARIO: Final = {
+    "blind": 2,
+    "busy": 2,
+    "consulted": 2,
+    "parked": 3,
+}  # CDRs per scenario
+CARRIER_IP: Final = "127.0.0.2"  # otherwise all phones would be identified as the carrier
+MEDIA_SERVER_IP: Final = "127.0.0.3"
+SCENARIO_NUMBER_PATTERN: Final = re.compile(r"\d+")  # scenario number, part of each party's name
+WAIT_TIMEOUT_S: Final = 90.0  # timeout for a response and for the last CDR
 CallParty = tuple[Party, Dialog]  # one party of a call
 
 
@@ -99,25 +104,27 @@ class TransferTestRun:
 
     def __init__(self, args: argparse.Namespace, server: Sipherd, carrier: int) -> None:
         self.args, self.server = args, server
-        self.chance = random.Random(args.seed)
+        self.rng = random.Random(args.seed)
         at = (server.host, server.port)
-        self.switches = {
+        self.transports = {
             name: SharedUdpTransport(at) for name in ("outside", "office", "colleagues")
         }
-        self.switches["carrier"] = SharedUdpTransport(at, CARRIER, carrier)
-        self.switches["media"] = SharedUdpTransport(at, MEDIA, carrier)
+        self.transports["carrier"] = SharedUdpTransport(at, CARRIER_IP, carrier)
+        self.transports["media"] = SharedUdpTransport(at, MEDIA_SERVER_IP, carrier)
         self.completed: dict[int, str] = {}  # completed scenarios, by number
         self.failures: list[str] = []
 
-    def create_party(self, switch: str, user: str, says: str = "200 OK") -> Party:
-        """Create a party with this username on one of the switches."""
-        made = Party(user, self.switches[switch], says=says)
-        made.patience_s = WAIT_S
+    def create_party(
+        self, transport_name: str, user: str, response_status: str = "200 OK"
+    ) -> Party:
+        """Create a user agent with this username on the named shared transport."""
+        made = Party(user, self.transports[transport_name], response_status=response_status)
+        made.patience_s = WAIT_TIMEOUT_S
         return made
 
     def pause(self) -> None:
         """Sleep for a random think time."""
-        time.sleep(self.chance.uniform(0.0, 2 * self.args.pause))
+        time.sleep(self.rng.uniform(0.0, 2 * self.args.pause))
 
     # -- scenarios ---------------------------------------------------------------------------------
 
@@ -155,7 +162,7 @@ class TransferTestRun:
         far = self.create_party("carrier", f"far{number}")
         asking = bob.call(f"sip:{far.user}@{DOMAIN}")
         self.pause()
-        bob.refer(call, f"{far.user}@{DOMAIN}", instead=asking)
+        bob.refer(call, f"{far.user}@{DOMAIN}", replaced_dialog=asking)
         bob.expect("BYE", asking.call_id)
         self.expect_transfer_done(bob, call)
         self.check_connection_and_hang_up(caller, (far, far.incoming_dialog()))
@@ -183,7 +190,7 @@ class TransferTestRun:
             speaker.send_in_dialog(call)
             listener.expect("INFO", after=heard)
         self.pause()
-        (first, call), (second, _) = self.chance.sample(sides, 2)
+        (first, call), (second, _) = self.rng.sample(sides, 2)
         first.hang_up(call, second)
 
     def run_scenario(self, kind: str, number: int) -> None:
@@ -196,8 +203,8 @@ class TransferTestRun:
 
     async def run_scenarios(self) -> int:
         """Run all scenarios while killing workers, and return the number of kills."""
-        killer = ProcessKiller(self.server, self.chance, self.args.calls / self.args.rate / 50)
-        killing = asyncio.ensure_future(killer.kill([WORKER], self.args.kills, lambda _: None))
+        killer = ProcessKiller(self.server, self.rng, self.args.calls / self.args.rate / 50)
+        killing = asyncio.ensure_future(killer.kill([WORKER_ROLE], self.args.kills, lambda _: None))
         kinds = itertools.cycle(self.args.stories.split(","))
         with ThreadPoolExecutor(self.args.calls) as people:
             tasks = []
@@ -209,7 +216,7 @@ class TransferTestRun:
                 await asyncio.sleep(1 / self.args.rate)
             await asyncio.gather(*tasks)
         killing.cancel()
-        for switch in self.switches.values():
+        for switch in self.transports.values():
             switch.close()
         return killer.kills
 
@@ -224,11 +231,11 @@ def final_accounting(
     server: Sipherd, told: dict[int, str]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the actual and the expected final counts."""
-    wanted = sum(RECORDS[kind] for kind in told.values())
-    wait_until(lambda: len(cdrs_without_music(server)) >= wanted, WAIT_S, 0.5)
-    wait_until(lambda: not server.ctl("dlg_list")["count"], WAIT_S, 0.5)
+    wanted = sum(CDR_COUNT_BY_SCENARIO[kind] for kind in told.values())
+    wait_until(lambda: len(cdrs_without_music(server)) >= wanted, WAIT_TIMEOUT_S, 0.5)
+    wait_until(lambda: not server.ctl("dlg_list")["count"], WAIT_TIMEOUT_S, 0.5)
     lines = cdrs_without_music(server)
-    calls = Counter(int(NUMBER.findall(line["call_id"])[0]) for line in lines)
+    calls = Counter(int(SCENARIO_NUMBER_PATTERN.findall(line["call_id"])[0]) for line in lines)
     (carrier,) = server.ctl("gateway_list")["Gateways"]
     found = {
         "left": server.ctl("dlg_list")["count"],
@@ -241,10 +248,10 @@ def final_accounting(
             [
                 (line["callee"], line["reason"], line["code"], line["joined"])
                 for line in lines
-                if int(NUMBER.findall(line["call_id"])[0]) == number
+                if int(SCENARIO_NUMBER_PATTERN.findall(line["call_id"])[0]) == number
             ]
             for number, kind in told.items()
-            if calls[number] != RECORDS[kind]
+            if calls[number] != CDR_COUNT_BY_SCENARIO[kind]
         ],
         "ended_by_time": sum("Timeout" in line["reason"] for line in lines),
         "table_faults": server.run_table_check().returncode,
@@ -255,10 +262,10 @@ def final_accounting(
 def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     carrier = free_port()
-    policy = POLICY.replace("WAY", WAYS[args.way])
-    media = f"{MEDIA}:{carrier}" if args.music else ""
+    policy = POLICY.replace("WAY", POLICY_LINE_BY_CALL_MODE[args.way])
+    media = f"{MEDIA_SERVER_IP}:{carrier}" if args.music else ""
     (folder / "policy.py").write_text(policy.replace("MEDIA", media))
-    settings = SETTINGS.format(address=f"{CARRIER}:{carrier}")
+    settings = SETTINGS.format(address=f"{CARRIER_IP}:{carrier}")
     began = time.monotonic()
     with Sipherd(folder, settings=settings) as server:
         office = TransferTestRun(args, server, carrier)
@@ -288,9 +295,11 @@ def parse_arguments(*words: str) -> argparse.Namespace:
         kills=40,
         pause=(1.0, "mean seconds between two steps of somebody"),
         seed=int(time.time()),
-        stories=(",".join(RECORDS), "which are told in turn"),
+        stories=(",".join(CDR_COUNT_BY_SCENARIO), "which are told in turn"),
     )
-    parser.add_argument("--way", choices=WAYS, default="plain", help="what the sides see")
+    parser.add_argument(
+        "--way", choices=POLICY_LINE_BY_CALL_MODE, default="plain", help="what the sides see"
+    )
     parser.add_argument("--music", action="store_true", help="a media server plays to who waits")
     return parser.parse_args(words)
 

@@ -44,37 +44,41 @@ class Carrier(Callee):
     """A carrier that answers every call at once and counts concurrent calls."""
 
     def __init__(
-        self, line: SharedPhoneSocket, tally: TrafficCounters, chance: random.Random, limit: int
+        self,
+        phone_socket: SharedPhoneSocket,
+        counters: TrafficCounters,
+        rng: random.Random,
+        limit: int,
     ) -> None:
-        super().__init__(line, tally, chance)
+        super().__init__(phone_socket, counters, rng)
         self.limit = limit
-        self.up: set[IncomingCall] = set()
+        self.active_calls: set[IncomingCall] = set()
         self.peak_calls = 0
         self.total_calls = 0
-        self.too_many: list[str] = []
+        self.limit_violations: list[str] = []
 
     def handle(self, packet: Packet) -> None:
         super().handle(packet)
-        self.up = {call for call in self.up if not call.over.is_set()}
+        self.active_calls = {call for call in self.active_calls if not call.over.is_set()}
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
-        self.up.add(call)
+        self.active_calls.add(call)
         self.total_calls += 1
-        self.peak_calls = max(self.peak_calls, len(self.up))
-        if len(self.up) > self.limit:
-            self.too_many.append(call.id)
+        self.peak_calls = max(self.peak_calls, len(self.active_calls))
+        if len(self.active_calls) > self.limit:
+            self.limit_violations.append(call.id)
         await self.send_final_response(call)
         if not call.acked.is_set():
-            self.up.discard(call)
+            self.active_calls.discard(call)
 
 
 class CallAttempt(OutgoingCall):
     """A call attempt that may be rejected with 503 when all channels are in use."""
 
     def __init__(
-        self, line: SharedPhoneSocket, tally: TrafficCounters, chance: random.Random
+        self, phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random
     ) -> None:
-        super().__init__(line, "49301234567", "answer", tally, chance)
+        super().__init__(phone_socket, "49301234567", "answer", counters, rng)
         self.is_refused = False
 
     async def place(self) -> None:
@@ -98,13 +102,13 @@ class CallBurst:
         self,
         lines: list[SharedPhoneSocket],
         attempts: int,
-        tally: TrafficCounters,
-        chance: random.Random,
+        counters: TrafficCounters,
+        rng: random.Random,
     ):
         self.waiting = attempts
         self.answered = asyncio.Event()
         self.attempts = [
-            BurstAttempt(self, lines[number % len(lines)], tally, chance)
+            BurstAttempt(self, lines[number % len(lines)], counters, rng)
             for number in range(attempts)
         ]
 
@@ -126,36 +130,36 @@ class BurstAttempt(CallAttempt):
     def __init__(
         self,
         rush: CallBurst,
-        line: SharedPhoneSocket,
-        tally: TrafficCounters,
-        chance: random.Random,
+        phone_socket: SharedPhoneSocket,
+        counters: TrafficCounters,
+        rng: random.Random,
     ) -> None:
-        super().__init__(line, tally, chance)
-        self.rush = rush
+        super().__init__(phone_socket, counters, rng)
+        self.burst = rush
 
     async def wait_call_duration(self) -> None:
-        self.rush.count_response()
-        await self.rush.answered.wait()
+        self.burst.count_response()
+        await self.burst.answered.wait()
 
     def ack_failure(self, final: Packet) -> None:
         super().ack_failure(final)
-        self.rush.count_response()
+        self.burst.count_response()
 
     def record_failure(self, what: str) -> None:
         super().record_failure(what)
-        self.rush.answered.set()
+        self.burst.answered.set()
 
 
 async def keep_dialling(
-    line: SharedPhoneSocket, tally: TrafficCounters, chance: random.Random, until: float
+    phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random, until: float
 ) -> int:
     """Redial from one phone until the deadline, and return the number of rejections."""
     refused = 0
     while time.monotonic() < until:
-        attempt = CallAttempt(line, tally, chance)
+        attempt = CallAttempt(phone_socket, counters, rng)
         await attempt.run()
         refused += attempt.is_refused
-        await asyncio.sleep(chance.uniform(0.0, 0.1))
+        await asyncio.sleep(rng.uniform(0.0, 0.1))
     return refused
 
 
@@ -180,11 +184,11 @@ probe = 0
 [gateways.carriers.members]
 north = {{ uri = "sip:{address}", calls = {limit} }}
 """
-CONTENTS = ("location", "dialogs", "destinations", "profiles", "limits")
-LINES = 20  # sockets per node
-PHONES = 100
-PATIENCE_S = 90.0
-STILL_COUNTED = "calls are still counted"
+REPLICATED_CONTENTS = ("location", "dialogs", "destinations", "profiles", "limits")
+SOCKETS_PER_NODE = 20  # sockets per node
+PHONE_COUNT = 100
+WAIT_TIMEOUT_S = 90.0
+STILL_COUNTED_MESSAGE = "calls are still counted"
 Report = dict[str, Any]
 
 
@@ -194,17 +198,19 @@ class TrunkLimitRun:
     def __init__(self, folder: Path, args: argparse.Namespace) -> None:
         self.folder = folder
         self.args = args
-        self.chance = random.Random(args.seed)
-        self.tally = TrafficCounters()
+        self.rng = random.Random(args.seed)
+        self.counters = TrafficCounters()
         self.rounds: dict[str, Report] = {}
         self.nodes: tuple[ClusterNode, ...] = ()
-        self.refused_in_turn = 0  # rejections while the carrier had no call
+        self.rejected_while_idle = 0  # rejections while the carrier had no call
 
-    async def play(self) -> None:
+    async def run_test(self) -> None:
         line = await CarrierSocket.open(("", 0))
-        self.carrier = Carrier(line, TrafficCounters(), self.chance, self.args.limit)
+        self.carrier = Carrier(line, TrafficCounters(), self.rng, self.args.limit)
         settings = SETTINGS.format(address=line.address, limit=self.args.limit)
-        self.nodes = make_cluster_pair(self.folder, 10_000, (settings, settings), CONTENTS)
+        self.nodes = make_cluster_pair(
+            self.folder, 10_000, (settings, settings), REPLICATED_CONTENTS
+        )
         for node in self.nodes:
             (node.directory / "policy.py").write_text(POLICY)
         try:
@@ -242,19 +248,19 @@ class TrunkLimitRun:
         for node in 5 * self.nodes:
             await asyncio.to_thread(
                 self.wait_for_condition,
-                STILL_COUNTED,
+                STILL_COUNTED_MESSAGE,
                 lambda: not self.total_call_count(self.nodes),
             )
             line = await SharedPhoneSocket.open((node.host, node.port))
-            deadline = time.monotonic() + PATIENCE_S
+            deadline = time.monotonic() + WAIT_TIMEOUT_S
             while time.monotonic() < deadline:
-                attempt = CallAttempt(line, self.tally, self.chance)
+                attempt = CallAttempt(line, self.counters, self.rng)
                 await attempt.run()
                 if not attempt.is_refused:
                     break
-                self.refused_in_turn += 1
+                self.rejected_while_idle += 1
             else:
-                self.tally.failures.append(f"node {node.number} gets no place")
+                self.counters.failures.append(f"node {node.number} gets no place")
             line.close()
 
     async def kill_worker(self) -> None:
@@ -285,15 +291,15 @@ class TrunkLimitRun:
         lines = [
             await SharedPhoneSocket.open((node.host, node.port))
             for node in nodes
-            for _ in range(LINES)
+            for _ in range(SOCKETS_PER_NODE)
         ]
         began = time.monotonic()
-        refused = await CallBurst(lines, self.args.attempts, self.tally, self.chance).run()
+        refused = await CallBurst(lines, self.args.attempts, self.counters, self.rng).run()
         until = time.monotonic() + self.args.seconds
         phones = [
-            asyncio.ensure_future(keep_dialling(line, self.tally, self.chance, until))
+            asyncio.ensure_future(keep_dialling(line, self.counters, self.rng, until))
             for line in lines
-            for _ in range(PHONES // len(lines))
+            for _ in range(PHONE_COUNT // len(lines))
         ]
         if meanwhile is not None:
             await asyncio.sleep(0.2)
@@ -304,7 +310,7 @@ class TrunkLimitRun:
             line.close()
         counted = time.monotonic()
         await asyncio.to_thread(
-            self.wait_for_condition, STILL_COUNTED, lambda: not self.total_call_count(nodes)
+            self.wait_for_condition, STILL_COUNTED_MESSAGE, lambda: not self.total_call_count(nodes)
         )
         self.rounds[name] = {
             "most": self.carrier.peak_calls,
@@ -320,7 +326,7 @@ class TrunkLimitRun:
         return sum(map(gateway_call_count, nodes))
 
     def wait_for_condition(self, complaint: str, condition: Callable[[], bool]) -> None:
-        if not wait_until(condition, PATIENCE_S, 0.05):
+        if not wait_until(condition, WAIT_TIMEOUT_S, 0.05):
             raise ServerFailed(f"{complaint}: {[node.log[-2000:] for node in self.nodes]}")
 
 
@@ -337,19 +343,21 @@ def gateway_quota(node: ClusterNode) -> int:
 def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     """Run the test and return the report and whether it passed."""
     run = TrunkLimitRun(folder, args)
-    asyncio.run(run.play())
+    asyncio.run(run.run_test())
     report = {
         "seed": args.seed,
         "attempts": args.attempts,
         "limit": args.limit,
         "rounds": run.rounds,
-        "refused_in_turn": run.refused_in_turn,
-        "too_many": len(run.carrier.too_many),
-        "left_at_carrier": len(run.carrier.up),
-        "failures": run.tally.failures[:20],
+        "refused_in_turn": run.rejected_while_idle,
+        "too_many": len(run.carrier.limit_violations),
+        "left_at_carrier": len(run.carrier.active_calls),
+        "failures": run.counters.failures[:20],
     }
     full = all(each["most"] == args.limit for each in run.rounds.values())
-    return report, full and not (run.carrier.too_many or run.tally.failures or run.carrier.up)
+    return report, full and not (
+        run.carrier.limit_violations or run.counters.failures or run.carrier.active_calls
+    )
 
 
 def parse_arguments(*words: str) -> argparse.Namespace:

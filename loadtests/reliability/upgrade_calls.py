@@ -23,7 +23,7 @@ from pathlib import Path
 from loadtests.nodes.servers import wait_until
 from loadtests.phones.party import Party, SharedUdpTransport
 from loadtests.phones.wire import Dialog
-from loadtests.reliability.upgrades import PATIENCE_S, UpgradableServer
+from loadtests.reliability.upgrades import WAIT_TIMEOUT_S, UpgradableServer
 from loadtests.results.command import Report, build_option_parser, run_and_report
 
 # Uses only the policy API of the released versions.
@@ -113,12 +113,12 @@ def _upgrade(server: UpgradableServer) -> bool:
     old_pids = set(server.versions_by_pid())
     server.programs.install("2")
     os.kill(server.pid, signal.SIGUSR2)
-    if not wait_until(lambda: " upgraded version=2 " in server.log, PATIENCE_S, 0.1):
+    if not wait_until(lambda: " upgraded version=2 " in server.log, WAIT_TIMEOUT_S, 0.1):
         return False
     for pid in old_pids.intersection(server.worker_pids()):
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGKILL)
-    return wait_until(lambda: set(server.versions_by_pid().values()) == {"2"}, PATIENCE_S, 0.1)
+    return wait_until(lambda: set(server.versions_by_pid().values()) == {"2"}, WAIT_TIMEOUT_S, 0.1)
 
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:

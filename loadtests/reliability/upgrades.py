@@ -52,13 +52,13 @@ from proxy.errors import SipherdError
 from workers.control.client import send_command
 
 CAPACITY = 20_000
-PATIENCE_S = 90.0
-PROBE_S = 0.004
-LOST_S = 3.0
+WAIT_TIMEOUT_S = 90.0
+PING_INTERVAL_S = 0.004
+PING_TIMEOUT_S = 3.0
 POLL_S = 0.02
 MAX_GROWTH_BYTES = 1 << 20
-FAILING: Edits = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
-DRAINING_FDS = 20  # allowance for workers still draining at the end of a short run
+FAILING_VERSION_EDITS: Edits = {"control/process": ("asyncio.run(_serve(child))", "1 / 0")}
+MAX_OPEN_FILE_GROWTH = 20  # allowance for workers still draining at the end of a short run
 
 
 class UpgradableServer(Sipherd):
@@ -95,21 +95,21 @@ class OptionsPinger:
     """Sends OPTIONS pings at a steady rate from many ports, without retransmission."""
 
     def __init__(self) -> None:
-        self.lines: list[SharedPhoneSocket] = []
+        self.sockets: list[SharedPhoneSocket] = []
         self.sent: dict[str, float] = {}
-        self.waits: list[tuple[float, float]] = []  # (send time, response time)
+        self.response_times: list[tuple[float, float]] = []  # (send time, response time)
         self.ended = False
 
     async def run(self, address: tuple[str, int]) -> None:
         """Send pings until `ended` is set."""
-        self.lines = [await SharedPhoneSocket.open(address) for _ in range(16)]
+        self.sockets = [await SharedPhoneSocket.open(address) for _ in range(16)]
         number = 0
         while not self.ended:
-            self.probe(self.lines[number % len(self.lines)], f"gap-{number}")
+            self.probe(self.sockets[number % len(self.sockets)], f"gap-{number}")
             number += 1
-            await asyncio.sleep(PROBE_S)
-        await asyncio.sleep(LOST_S)
-        for line in self.lines:
+            await asyncio.sleep(PING_INTERVAL_S)
+        await asyncio.sleep(PING_TIMEOUT_S)
+        for line in self.sockets:
             line.close()
 
     def probe(self, line: SharedPhoneSocket, name: str) -> None:
@@ -117,17 +117,17 @@ class OptionsPinger:
         self.sent[name] = time.monotonic()
 
         def answered(_: Packet) -> None:
-            line.owners.pop(name, None)
+            line.handlers_by_call_id.pop(name, None)
             began = self.sent.pop(name)
-            self.waits.append((began, time.monotonic() - began))
+            self.response_times.append((began, time.monotonic() - began))
 
-        line.owners[name] = answered
+        line.handlers_by_call_id[name] = answered
         line.send_options_ping(name)
 
     def longest_response_time(self, since: float) -> float:
         """Return the longest response time of pings sent since `since`, including pending ones."""
         now = time.monotonic()
-        waits = [wait for began, wait in self.waits if began >= since]
+        waits = [wait for began, wait in self.response_times if began >= since]
         return max([*waits, *(now - began for began in self.sent.values())], default=0.0)
 
 
@@ -139,8 +139,8 @@ class UpgradeTestRun:
         slice_s = 4.0 if args.times > 5 else 1.5
         load = TrafficProfile(args.phones, args.calls_per_second, args.rate, 2_000, slice_s)
         self.traffic = BackgroundTraffic(server, load, random.Random(args.seed))
-        self.prober = OptionsPinger()
-        self.wrong: list[str] = []
+        self.pinger = OptionsPinger()
+        self.problems: list[str] = []
         self.durations_s: list[float] = []
         self.gaps_s: list[float] = []
         self.samples: list[ResourceSample] = []
@@ -152,8 +152,8 @@ class UpgradeTestRun:
         began = time.monotonic()
         os.kill(self.server.pid, signal.SIGUSR2)
         while self.server.log.count(outcome) == before:
-            if time.monotonic() > began + PATIENCE_S:
-                self.wrong.append(f"upgrade to {version}: {self.server.log[-600:]}")
+            if time.monotonic() > began + WAIT_TIMEOUT_S:
+                self.problems.append(f"upgrade to {version}: {self.server.log[-600:]}")
                 break
             await asyncio.sleep(POLL_S)
         return time.monotonic() - began
@@ -161,11 +161,13 @@ class UpgradeTestRun:
     async def run_failing_upgrade(self, number: int) -> None:
         """Trigger a failing upgrade and wait until it has been rolled back."""
         before = set(self.server.versions_by_pid().values())
-        await self.install_and_upgrade(f"{number + 2}-failing", FAILING, "upgrade failed")
-        until = time.monotonic() + PATIENCE_S
+        await self.install_and_upgrade(
+            f"{number + 2}-failing", FAILING_VERSION_EDITS, "upgrade failed"
+        )
+        until = time.monotonic() + WAIT_TIMEOUT_S
         while not (found := set(self.server.versions_by_pid().values())) or found - before:
             if time.monotonic() > until:
-                self.wrong.append(f"not undone: {self.server.versions_by_pid()}")
+                self.problems.append(f"not undone: {self.server.versions_by_pid()}")
                 return
             await asyncio.sleep(POLL_S)
 
@@ -179,9 +181,9 @@ class UpgradeTestRun:
         )
         found = list(self.server.versions_by_pid().values())
         if found[0] != version or found.count(version) < 3 + self.server.workers:
-            self.wrong.append(f"upgrade to {version}: {found}")
+            self.problems.append(f"upgrade to {version}: {found}")
         await asyncio.sleep(0.5)
-        self.gaps_s.append(self.prober.longest_response_time(began))
+        self.gaps_s.append(self.pinger.longest_response_time(began))
 
     async def keep_reloading(self) -> None:
         """Send SIGHUP periodically, regardless of upgrades in progress."""
@@ -194,16 +196,16 @@ class UpgradeTestRun:
         await self.traffic.prepare()
         self.traffic.start()
         reloading = asyncio.ensure_future(self.keep_reloading()) if self.args.reloads else None
-        prober = asyncio.ensure_future(self.prober.run((self.server.host, self.server.port)))
+        prober = asyncio.ensure_future(self.pinger.run((self.server.host, self.server.port)))
         await asyncio.sleep(1.0)
         for number in range(self.args.times):
             await self.upgrade(number)
             self.samples.append(take_sample(self.server, float(number)))
-            print(f"{number + 1} upgrades, {len(self.wrong)} went wrong", file=sys.stderr)
+            print(f"{number + 1} upgrades, {len(self.problems)} went wrong", file=sys.stderr)
             await asyncio.sleep(self.args.pause)
         if reloading is not None:
             reloading.cancel()
-        self.prober.ended = True
+        self.pinger.ended = True
         await prober
         await self.traffic.finish()
 
@@ -230,13 +232,13 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     report = {
         "times": args.times,
         "seconds": round(time.monotonic() - began, 1),
-        "wrong": upgrades.wrong[:20],
+        "wrong": upgrades.problems[:20],
         "upgrade_p50_s": round(taken[len(taken) // 2], 2) if taken else None,
         "upgrade_max_s": round(taken[-1], 2) if taken else None,
         "gap_p50_ms": round(1e3 * gaps[len(gaps) // 2], 1) if gaps else None,
         "gap_max_ms": round(1e3 * gaps[-1], 1) if gaps else None,
-        "probes": len(upgrades.prober.waits),
-        "probes_lost": len(upgrades.prober.sent),
+        "probes": len(upgrades.pinger.response_times),
+        "probes_lost": len(upgrades.pinger.sent),
         "bindings": bindings,
         **traffic_report(upgrades.traffic),
         **figures,
@@ -250,15 +252,15 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     supervisor = "sipherd: supervisor"
     good = (
         alive
-        and not upgrades.wrong
-        and not upgrades.prober.sent
-        and not upgrades.traffic.tally.failures
+        and not upgrades.problems
+        and not upgrades.pinger.sent
+        and not upgrades.traffic.counters.failures
         and not (bindings["missing"] or bindings["surplus"])
         and figures["sipherd:upgrades"] == args.times
         and not (figures["sipherd:restarts"] or figures["sipherd:receive_drops"])
         and gaps[-1] < args.gap
         and grew.get(supervisor, 0) < MAX_GROWTH_BYTES
-        and files.get(supervisor, 0) < max(args.times, DRAINING_FDS)
+        and files.get(supervisor, 0) < max(args.times, MAX_OPEN_FILE_GROWTH)
     )
     return report, good
 

@@ -28,8 +28,8 @@ from loadtests.nodes.servers import Sipherd
 from loadtests.phones.generating import generator_first_port, run_load_generator
 from loadtests.results.command import build_option_parser, run_and_report
 
-RESTART_SEC = 0.1
-FILLING_S = 1.5  # time for the generator to register its phones
+SYSTEMD_RESTART_DELAY_S = 0.1
+REGISTRATION_WAIT_S = 1.5  # time for the generator to register its phones
 
 
 def read_contact_by_user(server: Sipherd) -> dict[str, str]:
@@ -49,7 +49,7 @@ def time_kill_and_restart(server: Sipherd, how: str) -> float:
     os.kill(server.pid, signal.SIGKILL)
     assert server.process is not None
     server.process.wait()
-    time.sleep(RESTART_SEC)
+    time.sleep(SYSTEMD_RESTART_DELAY_S)
     server.start()
     return time.monotonic() - killed
 
@@ -75,7 +75,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         filled = run_load_generator(server, "fill", "-u", args.phones, "-w", 256)
         own = f"127.0.0.1:{generator_first_port(server)}"
         load = keep_refreshing(server, args)
-        time.sleep(FILLING_S if load else 0.0)
+        time.sleep(REGISTRATION_WAIT_S if load else 0.0)
         times = [time_kill_and_restart(server, args.how) for _ in range(args.times)]
         warm = max(times)
         meanwhile = load.result() if load else {"gave_up": 0, "refused": 0}

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from loadtests.machine.namespaces import NOT_PERMITTED, NamespacesNotPermitted
+from loadtests.machine.namespaces import EXIT_NOT_PERMITTED, NamespacesNotPermitted
 
 Report = dict[str, Any]
 Measure = Callable[[argparse.Namespace, Path], tuple[Report, bool]]
@@ -41,7 +41,7 @@ def run_and_report(
             report, good = run(args, Path(folder))
         except NamespacesNotPermitted as error:
             print(error, file=sys.stderr)
-            return NOT_PERMITTED
+            return EXIT_NOT_PERMITTED
     if show is not None:
         show(report)
     print(json.dumps(report))

@@ -32,15 +32,15 @@ class Timeline:
     """The per-second statistics of a run. Raw samples are kept only for the current second."""
 
     seconds: list[SecondStats] = field(default_factory=list)
-    _at: int = -1
+    _current_second: int = -1
     _latencies: list[float] = field(default_factory=list)
     _failed: int = 0
 
     def record_operation(self, at: float, milliseconds: float, failed: bool) -> None:
         """Record an operation that finished `at` seconds into the run."""
-        if int(at) > self._at:
+        if int(at) > self._current_second:
             self.finish_current_second()
-            self._at = int(at)
+            self._current_second = int(at)
         self._latencies.append(milliseconds)
         self._failed += failed
 
@@ -49,7 +49,9 @@ class Timeline:
         if self._latencies:
             ordered = sorted(self._latencies)
             shown = tuple(percentile(ordered, share) for share in QUANTILES)
-            self.seconds.append(SecondStats(self._at, len(ordered), self._failed, shown))
+            self.seconds.append(
+                SecondStats(self._current_second, len(ordered), self._failed, shown)
+            )
         self._latencies, self._failed = [], 0
 
 
@@ -64,26 +66,26 @@ class ChartPanel:
     is_bar_chart: bool = False
 
 
-def draw_timeline(course: Timeline, path: Path, title: str) -> None:
+def draw_timeline(timeline: Timeline, path: Path, title: str) -> None:
     """Draw rate, latency, failures and other events over time as a PNG file."""
-    at = [each.elapsed_s for each in course.seconds]
+    at = [each.elapsed_s for each in timeline.seconds]
     latencies = {
-        f"p{share * 100:.0f}": [each.latency_percentiles_ms[number] for each in course.seconds]
+        f"p{share * 100:.0f}": [each.latency_percentiles_ms[number] for each in timeline.seconds]
         for number, share in enumerate(QUANTILES)
     }
     panels = [
-        ChartPanel("operations / s", {"": [each.operation_count for each in course.seconds]}, at),
+        ChartPanel("operations / s", {"": [each.operation_count for each in timeline.seconds]}, at),
         ChartPanel("ms", latencies, at, is_logarithmic=True),
         ChartPanel(
             "failures / s",
-            {"": [each.failure_count for each in course.seconds]},
+            {"": [each.failure_count for each in timeline.seconds]},
             at,
             is_bar_chart=True,
         ),
     ]
-    names = sorted({name for each in course.seconds for name in each.events})
+    names = sorted({name for each in timeline.seconds for name in each.events})
     if names:
-        events = {name: [each.events.get(name, 0) for each in course.seconds] for name in names}
+        events = {name: [each.events.get(name, 0) for each in timeline.seconds] for name in names}
         panels.insert(2, ChartPanel("events / s", events, at, is_logarithmic=True))
     draw_panels(panels, path, title)
 

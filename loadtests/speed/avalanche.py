@@ -28,7 +28,7 @@ from loadtests.phones.generating import compile_load_generator
 from loadtests.results.command import build_option_parser, run_and_report
 from loadtests.results.picture import SecondStats, Timeline, draw_timeline
 
-EVENTS = ("challenged", "resent", "told_to_wait", "timed_out")
+CHARTED_EVENT_NAMES = ("challenged", "resent", "told_to_wait", "timed_out")
 SETTINGS = """
 [storage]
 urls = ["{url}"]
@@ -49,7 +49,7 @@ def create_server_with_users(args: argparse.Namespace, folder: Path) -> Sipherd:
     return Sipherd(folder, capacity=room, settings=settings, workers=args.workers, sheds_load=True)
 
 
-def run_avalanche(server: Sipherd, args: argparse.Namespace, course: Path) -> dict[str, Any]:
+def run_avalanche(server: Sipherd, args: argparse.Namespace, progress_file: Path) -> dict[str, Any]:
     """Run avalanche.c, print its progress, and return its result."""
     words = {
         "-t": f"{server.host}:{server.port}",
@@ -60,7 +60,7 @@ def run_avalanche(server: Sipherd, args: argparse.Namespace, course: Path) -> di
         "-n": args.lines,
         "-f": free_port(),
         "-D": server.domain,
-        "-l": course,
+        "-l": progress_file,
     }
     command = [
         str(compile_load_generator("avalanche")),
@@ -69,7 +69,7 @@ def run_avalanche(server: Sipherd, args: argparse.Namespace, course: Path) -> di
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as running:
         while running.poll() is None:
             time.sleep(1.0 if args.within > 10 else 0.1)
-            if seconds := read_progress(course):
+            if seconds := read_progress(progress_file):
                 done = sum(each["registered"] for each in seconds)
                 last = seconds[-1]
                 line = f"{last['at'] + 1:4} s: {done} registered, p99 {last['p99_ms']:.1f} ms"
@@ -79,9 +79,9 @@ def run_avalanche(server: Sipherd, args: argparse.Namespace, course: Path) -> di
     return found
 
 
-def read_progress(course: Path) -> list[dict[str, Any]]:
+def read_progress(progress_file: Path) -> list[dict[str, Any]]:
     """Return the generator's per-second records so far, skipping an incomplete line."""
-    lines = course.read_text().splitlines() if course.exists() else []
+    lines = progress_file.read_text().splitlines() if progress_file.exists() else []
     return [json.loads(line) for line in lines if line.endswith("}")]
 
 
@@ -94,7 +94,7 @@ def to_timeline(seconds: list[dict[str, Any]]) -> Timeline:
                 each["registered"],
                 each["refused"],
                 (each["p50_ms"], each["p95_ms"], each["p99_ms"]),
-                {name.replace("_", " "): each[name] for name in EVENTS},
+                {name.replace("_", " "): each[name] for name in CHARTED_EVENT_NAMES},
             )
             for each in seconds
         ]

@@ -33,13 +33,13 @@ from loadtests.results.picture import percentile
 from proxy.subscriptions.notifier import MIN_NOTIFY_INTERVAL_S
 
 MAX_LATENCY_MS: Final = 1_000.0
-LINES: Final = 64  # sockets shared by all watchers
-REGISTERS, SUBSCRIBES = 100, 1_000  # batch sizes
-REPEAT_S: Final = 2.0
+WATCHER_SOCKET_COUNT: Final = 64  # sockets shared by all watchers
+REGISTER_BATCH_SIZE, SUBSCRIBE_BATCH_SIZE = 100, 1_000  # batch sizes
+SUBSCRIBE_RETRY_S: Final = 2.0
 SETTLE_S: Final = 10.0
-LONGEST_S: Final = 110.0  # timeout of the whole run
+RUN_TIMEOUT_S: Final = 110.0  # timeout of the whole run
 IDLE_STATE: Final = "terminated"
-STATE: Final = re.compile(r"<state>(\w+)<")
+DIALOG_STATE_PATTERN: Final = re.compile(r"<state>(\w+)<")
 
 
 async def wait_for_condition(condition: Callable[[], object], seconds: float) -> None:
@@ -54,31 +54,31 @@ class BlfTracker:
 
     def __init__(self, phones: int, watchers: int) -> None:
         self.watchers = watchers  # per phone
-        self.shown = [""] * (phones * watchers)
+        self.state_by_watcher = [""] * (phones * watchers)
         self.stale: dict[int, tuple[str, float]] = {}
-        self.took_ms: list[float] = []
-        self.overtaken = 0  # still stale when the call changed again
+        self.latencies_ms: list[float] = []
+        self.superseded_count = 0  # still stale when the call changed again
         self.notified = 0
 
     def set_expected_state(self, phone: int, state: str) -> None:
         """Record the state that a phone's watchers must show from now on."""
         if self.watchers:
-            self.overtaken += phone in self.stale
+            self.superseded_count += phone in self.stale
             self.stale[phone] = (state, time.monotonic())
 
     def record_notified_state(self, watcher: int, state: str) -> None:
         """Record the state that a watcher received in a NOTIFY."""
         self.notified += 1
-        self.shown[watcher] = state
+        self.state_by_watcher[watcher] = state
         self.check_phone(watcher // self.watchers)
 
     def check_phone(self, phone: int) -> None:
         """Record the latency if all of a phone's watchers now show the expected state."""
         wanted, since = self.stale.get(phone, ("", 0.0))
         first = phone * self.watchers
-        if all(each == wanted for each in self.shown[first : first + self.watchers]):
+        if all(each == wanted for each in self.state_by_watcher[first : first + self.watchers]):
             del self.stale[phone]
-            self.took_ms.append(1_000 * (time.monotonic() - since))
+            self.latencies_ms.append(1_000 * (time.monotonic() - since))
 
 
 class BlfRun:
@@ -94,8 +94,8 @@ class BlfRun:
         self.server, self.args, self.here = server, args, here
         self.address = (host or server.host, server.port)
         self.blf = BlfTracker(args.phones, 0)
-        self.tally = TrafficCounters()
-        self.chance = random.Random(1)
+        self.counters = TrafficCounters()
+        self.rng = random.Random(1)
         self.pairs = args.phones // 2
         self.idle = deque(range(self.pairs))
         self.cost_ms: dict[str, dict[str, float]] = {}
@@ -113,32 +113,35 @@ class BlfRun:
 
     async def register(self) -> None:
         """Register all phones, with one socket for the callers and one for the callees."""
-        self.line = await SharedPhoneSocket.open(self.address, self.here)
+        self.phone_socket = await SharedPhoneSocket.open(self.address, self.here)
         self.callee = RingingCallee(self, await SharedPhoneSocket.open(self.address, self.here))
-        lines = (self.line, self.callee.line)
+        lines = (self.phone_socket, self.callee.phone_socket)
         phones = [
-            Registrant(f"u{number}", lines[number >= self.pairs], self.tally)
+            Registrant(f"u{number}", lines[number >= self.pairs], self.counters)
             for number in range(2 * self.pairs)
         ]
-        for first in range(0, len(phones), REGISTERS):
-            some = phones[first : first + REGISTERS]
+        for first in range(0, len(phones), REGISTER_BATCH_SIZE):
+            some = phones[first : first + REGISTER_BATCH_SIZE]
             await asyncio.gather(*(phone.register(3600) for phone in some))
 
     async def subscribe(self) -> None:
         """Subscribe all watchers, retransmitting until each has received a NOTIFY."""
         self.blf = self.tracker_class(2 * self.pairs, self.args.watchers)
-        shown = self.blf.shown
-        lines = [await SharedPhoneSocket.open(self.address, self.here) for _ in range(LINES)]
+        shown = self.blf.state_by_watcher
+        lines = [
+            await SharedPhoneSocket.open(self.address, self.here)
+            for _ in range(WATCHER_SOCKET_COUNT)
+        ]
         for line in lines:
             line.default_handler = partial(self.on_notify, line)
-        for first in range(0, len(shown), SUBSCRIBES):
-            some = range(first, min(first + SUBSCRIBES, len(shown)))
+        for first in range(0, len(shown), SUBSCRIBE_BATCH_SIZE):
+            some = range(first, min(first + SUBSCRIBE_BATCH_SIZE, len(shown)))
             while missing := [watcher for watcher in some if not shown[watcher]]:
                 for watcher in missing:
-                    line = lines[watcher % LINES]
+                    line = lines[watcher % WATCHER_SOCKET_COUNT]
                     line.send(build_subscribe(watcher, watcher // self.args.watchers, line))
                 await wait_for_condition(
-                    lambda some=some: all(shown[some.start : some.stop]), REPEAT_S
+                    lambda some=some: all(shown[some.start : some.stop]), SUBSCRIBE_RETRY_S
                 )
 
     def on_notify(self, line: SharedPhoneSocket, packet: Packet) -> None:
@@ -146,7 +149,7 @@ class BlfRun:
         if packet.method == "NOTIFY" and not packet.status:
             line.send(build_response(line, packet, "200 OK", ""))
             watcher = int(packet.get("call-id").removeprefix("lamp-"))
-            self.blf.record_notified_state(watcher, STATE.findall(packet.body)[0])
+            self.blf.record_notified_state(watcher, DIALOG_STATE_PATTERN.findall(packet.body)[0])
 
     async def measure_call_cpu_time(self) -> dict[str, float]:
         """Make the calls and return the CPU time per call in milliseconds, by process role."""
@@ -158,11 +161,13 @@ class BlfRun:
             for role in ("udp worker", "notifier")
         }
 
-    async def make_calls(self, go_on: Callable[[int], bool]) -> None:
-        """Start calls at the set rate while `go_on` returns True, then wait for them to end."""
+    async def make_calls(self, should_continue: Callable[[int], bool]) -> None:
+        """Start calls at the set rate while `should_continue` returns True, then wait for them to
+        end.
+        """
         tasks: list[asyncio.Task[None]] = []
         began = time.monotonic()
-        while go_on(len(tasks)):
+        while should_continue(len(tasks)):
             await asyncio.sleep(began + len(tasks) / self.args.rate - time.monotonic())
             await wait_for_condition(lambda: self.idle, SETTLE_S)
             tasks.append(asyncio.create_task(self.make_one_call(self.idle.popleft())))
@@ -175,19 +180,21 @@ class BlfRun:
         self.idle.append(pair)
 
 
-def build_subscribe(watcher: int, phone: int, line: SharedPhoneSocket) -> str:
+def build_subscribe(watcher: int, phone: int, phone_socket: SharedPhoneSocket) -> str:
     """Build the SUBSCRIBE of one watcher."""
     uri = f"sip:u{phone}@{DOMAIN}"
     names = (f"<sip:w{watcher}@{DOMAIN}>;tag=w{watcher}", f"<{uri}>")
-    extra = f"Contact: <sip:w{watcher}@{line.address}>\r\nEvent: dialog\r\nExpires: 3600\r\n"
-    return build_request(line, "SUBSCRIBE", uri, f"lamp-{watcher}", 1, *names, extra)
+    extra = (
+        f"Contact: <sip:w{watcher}@{phone_socket.address}>\r\nEvent: dialog\r\nExpires: 3600\r\n"
+    )
+    return build_request(phone_socket, "SUBSCRIBE", uri, f"lamp-{watcher}", 1, *names, extra)
 
 
 class RingingCallee(Callee):
     """The callees (second half of the phones), which ring and then answer."""
 
-    def __init__(self, run: BlfRun, line: SharedPhoneSocket) -> None:
-        super().__init__(line, run.tally, run.chance)
+    def __init__(self, run: BlfRun, phone_socket: SharedPhoneSocket) -> None:
+        super().__init__(phone_socket, run.counters, run.rng)
         self.all = run  # for its BLF tracker
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
@@ -205,7 +212,7 @@ class WatchedCall(OutgoingCall):
         self.blf, self.phones = run.blf, (phone, phone + run.pairs)
         self.talk_s = run.talk_s
         user, login = f"u{phone + run.pairs}", Credentials(f"u{phone}", "")
-        super().__init__(run.line, user, "answer", run.tally, run.chance, login)
+        super().__init__(run.phone_socket, user, "answer", run.counters, run.rng, login)
 
     async def place(self) -> None:
         self.blf.set_expected_state(self.phones[0], "confirmed")
@@ -224,29 +231,31 @@ def run_benchmark(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]
     with Sipherd(folder, capacity=2 * args.phones, settings=settings) as server:
         run = BlfRun(server, args)
         try:
-            asyncio.run(asyncio.wait_for(run.run_phases(), LONGEST_S))
+            asyncio.run(asyncio.wait_for(run.run_phases(), RUN_TIMEOUT_S))
         except TimeoutError:
-            run.tally.failures.append(f"not ready after {LONGEST_S:.0f} s")
+            run.counters.failures.append(f"not ready after {RUN_TIMEOUT_S:.0f} s")
     lamps = run.blf
-    took = sorted(lamps.took_ms) or [0.0]
-    lit = sum(state != IDLE_STATE for state in lamps.shown)
-    failures = run.tally.failures
+    took = sorted(lamps.latencies_ms) or [0.0]
+    lit = sum(state != IDLE_STATE for state in lamps.state_by_watcher)
+    failures = run.counters.failures
     report = {
         "phones": args.phones,
         "watchers": watchers,
         "subscribed_s": round(run.subscribed_s, 1),
         "calls": round(args.rate * args.seconds),
-        "changes": len(lamps.took_ms),
+        "changes": len(lamps.latencies_ms),
         "notified": lamps.notified,
         "right_p50_ms": round(percentile(took, 0.5), 1),
         "right_p99_ms": round(percentile(took, 0.99), 1),
         "right_most_ms": round(took[-1], 1),
         "call_ms": run.cost_ms,
-        "overtaken": lamps.overtaken,
+        "overtaken": lamps.superseded_count,
         "lit": lit,
         "failures": failures[:10],
     }
-    good = took[-1] <= MAX_LATENCY_MS and not (lit or lamps.overtaken or lamps.stale or failures)
+    good = took[-1] <= MAX_LATENCY_MS and not (
+        lit or lamps.superseded_count or lamps.stale or failures
+    )
     return report, good
 
 

@@ -30,9 +30,9 @@ from workers.tables.runtime_dir import HISTORY_FILE
 MAX_HEALTH_MS: Final = 100.0
 MAX_HISTORY_MS: Final = 50.0
 HISTORY_BYTES: Final = 64 << 20
-EVENTS: Final = 450_000  # more than the history can hold
+HISTORY_EVENT_COUNT: Final = 450_000  # more than the history can hold
 HISTORY_QUERIES: Final = 20
-DUMP: Final = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "ul_dump"})
+UL_DUMP_REQUEST: Final = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "ul_dump"})
 
 
 def timed_request(port: int, method: str, path: str, body: str | None = None) -> tuple[float, int]:
@@ -47,8 +47,8 @@ def timed_request(port: int, method: str, path: str, body: str | None = None) ->
 def create_full_history_file(path: Path, phones: int) -> None:
     """Create a full history file with calls from every phone."""
     history = History.create(str(path), HISTORY_BYTES)
-    now = time.time_ns() // 1_000_000 - EVENTS
-    for number in range(EVENTS):
+    now = time.time_ns() // 1_000_000 - HISTORY_EVENT_COUNT
+    for number in range(HISTORY_EVENT_COUNT):
         who, other = (b"u%d@example.com" % (each % phones) for each in (number, number * 7))
         names = (who, other, b"203.0.113.8:5060", b"c%d@192.0.2.1" % number)
         event = HistoryEvent(
@@ -79,7 +79,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
             return found
 
         with ThreadPoolExecutor(args.pages + 3) as threads:
-            dumps = threads.submit(repeat, control, 0.0, "POST", "/mi", DUMP)
+            dumps = threads.submit(repeat, control, 0.0, "POST", "/mi", UL_DUMP_REQUEST)
             scrapes = threads.submit(repeat, metrics, 0.5, "GET", "/metrics")
             pages = [
                 threads.submit(repeat, control, 2.0, "GET", f"/?q=u{number}")

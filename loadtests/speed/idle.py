@@ -22,8 +22,8 @@ from loadtests.nodes.servers import Server, Sipherd
 from loadtests.results.command import Report, build_option_parser, run_and_report
 
 MAX_CPU_PERCENT: Final = 0.5  # percent of one CPU
-SETTLED_S: Final = 10.0  # time for the nodes to connect and finish their startup work
-DIALOG: Final = "[dialog]\nenabled = true\n"
+STARTUP_WAIT_S: Final = 10.0  # time for the nodes to connect and finish their startup work
+DIALOG_SETTINGS: Final = "[dialog]\nenabled = true\n"
 
 
 def cpu_seconds_by_process(server: Server) -> Counter[str]:
@@ -38,13 +38,15 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     """Start the nodes, let them idle, and return the CPU usage and whether it passed."""
     nodes: tuple[Server, ...]
     if args.alone:
-        nodes = (Sipherd(folder, settings=DIALOG),)
+        nodes = (Sipherd(folder, settings=DIALOG_SETTINGS),)
     else:
-        nodes = make_cluster_pair(folder, 10_000, (DIALOG, DIALOG), ("location", "dialogs"))
+        nodes = make_cluster_pair(
+            folder, 10_000, (DIALOG_SETTINGS, DIALOG_SETTINGS), ("location", "dialogs")
+        )
     with ExitStack() as stack:
         for node in nodes:
             stack.enter_context(node)
-        time.sleep(SETTLED_S)
+        time.sleep(STARTUP_WAIT_S)
         before, began = cpu_seconds_by_process(nodes[0]), time.monotonic()
         time.sleep(args.seconds)
         used, took = cpu_seconds_by_process(nodes[0]), time.monotonic() - began

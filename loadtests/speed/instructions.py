@@ -27,7 +27,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from types import FrameType
 
-from loadtests.nodes.counted_node import NODE_CALLS, NodeBenchmark
+from loadtests.nodes.counted_node import CALL_KINDS_BY_OPERATION, NodeBenchmark
 from loadtests.nodes.counted_worker import (
     VENDOR_REGISTERS,
     ValgrindCounter,
@@ -38,16 +38,16 @@ from loadtests.nodes.servers import ROOT
 from loadtests.results.command import build_option_parser
 
 OPERATIONS = ("options", "register", "restarted", "digest", "call", "tracked", *VENDOR_REGISTERS)
-HIDDEN = ("hidden", "between")  # calls with topology hiding and in B2BUA mode
-SMALL = ("call@8", "call@2")  # smaller batches, as on a lightly loaded server
-BY_STREAMS = ("tcp-refresh", "tls-refresh", "tcp-call", "tls-call", "tls-connect")
-WAVE = 32  # operations per batch, unless the name has an @ suffix
-WAVES = 6  # counted batches
-VALGRIND = (
+TOPOLOGY_HIDING_OPERATIONS = ("hidden", "between")  # calls with topology hiding and in B2BUA mode
+SMALL_BATCH_OPERATIONS = ("call@8", "call@2")  # smaller batches, as on a lightly loaded server
+TCP_TLS_OPERATIONS = ("tcp-refresh", "tls-refresh", "tcp-call", "tls-call", "tls-connect")
+OPERATIONS_PER_BATCH = 32  # operations per batch, unless the name has an @ suffix
+COUNTED_BATCHES = 6  # counted batches
+VALGRIND_COMMAND = (
     *("valgrind", "--tool=callgrind", "--instr-atstart=no", "--collect-atstart=no"),
     *("--compress-strings=no", "--compress-pos=no"),
 )
-OURS = ("proxy", "workers")
+SIPHERD_PACKAGES = ("proxy", "workers")
 CYTHON_PREFIX = re.compile(r"^__pyx_(?:f|pf|gb)_\d+(?:proxy|workers)_")
 Function = tuple[str, str]  # module, name
 Costs = collections.Counter[Function]
@@ -57,8 +57,14 @@ def run_profiler(
     operations: Sequence[str], waves: int, folder: Path, padding: int = 0
 ) -> dict[str, Path]:
     """Run Valgrind once and return the profile file of each operation."""
-    command = [*VALGRIND, f"--callgrind-out-file={folder}/%p", sys.executable]
-    words = ["-m", "loadtests.nodes.counted_streams", str(WAVE), str(waves), *operations]
+    command = [*VALGRIND_COMMAND, f"--callgrind-out-file={folder}/%p", sys.executable]
+    words = [
+        "-m",
+        "loadtests.nodes.counted_streams",
+        str(OPERATIONS_PER_BATCH),
+        str(waves),
+        *operations,
+    ]
     ended = subprocess.run(
         [*command, *words],
         env={**os.environ, "PYTHONHASHSEED": "0", "PADDING": "." * padding},
@@ -74,17 +80,17 @@ def run_profiler(
 
 def best_profiles(operations: Sequence[str], runs: int, folder: Path) -> dict[str, Path]:
     """Return the profile with the lowest count for each operation over several runs."""
-    found = [run_profiler(operations, WAVES, folder, 1_000 * run) for run in range(runs)]
+    found = [run_profiler(operations, COUNTED_BATCHES, folder, 1_000 * run) for run in range(runs)]
     return {
         each: min((run[each] for run in found), key=instructions_per_operation)
         for each in operations
     }
 
 
-def instructions_per_operation(profile: Path, waves: int = WAVES) -> int:
+def instructions_per_operation(profile: Path, waves: int = COUNTED_BATCHES) -> int:
     """Return the number of instructions per operation in a profile."""
     total = re.findall(r"^summary: (\d+)", profile.read_text(), re.MULTILINE)[0]
-    return int(total) // WAVE // waves
+    return int(total) // OPERATIONS_PER_BATCH // waves
 
 
 def iter_profile_line_costs(profile: Path, inclusive: bool) -> Iterator[tuple[Function, int]]:
@@ -110,9 +116,11 @@ def cost_by_function(profile: Path, inclusive: bool = False) -> Costs:
     """Return each function's cost per operation: its self cost, or with its callees."""
     costs: Costs = collections.Counter()
     for function, cost in iter_profile_line_costs(profile, inclusive):
-        if not inclusive or function[0].startswith(OURS):
+        if not inclusive or function[0].startswith(SIPHERD_PACKAGES):
             costs[function] += cost
-    return collections.Counter({each: cost // WAVE // WAVES for each, cost in costs.items()})
+    return collections.Counter(
+        {each: cost // OPERATIONS_PER_BATCH // COUNTED_BATCHES for each, cost in costs.items()}
+    )
 
 
 class PythonCallCounter(ValgrindCounter):
@@ -133,13 +141,13 @@ class PythonCallCounter(ValgrindCounter):
         path = Path(frame.f_code.co_filename)
         if event == "call" and path.is_relative_to(ROOT):
             name = path.relative_to(ROOT)
-            if name.parts[0] in OURS:
+            if name.parts[0] in SIPHERD_PACKAGES:
                 self.calls[f"{name}: {frame.f_code.co_qualname}"] += 1
 
 
 def count_interpreted_calls(operation: str, folder: Path, wave: int) -> dict[str, float]:
     """Return how often each of our functions is interpreted per operation, most frequent first."""
-    kind = NodeBenchmark if operation in NODE_CALLS else WorkerBenchmark
+    kind = NodeBenchmark if operation in CALL_KINDS_BY_OPERATION else WorkerBenchmark
     world = kind(folder, operation, wave)
     counter = world.counter = PythonCallCounter()
     try:
@@ -162,7 +170,7 @@ def print_interpreted_calls(operations: Sequence[str], rows: int) -> None:
     """Print the most frequently interpreted functions of each operation."""
     for operation in operations:
         with tempfile.TemporaryDirectory() as folder:
-            calls = count_interpreted_calls(operation, Path(folder), WAVE)
+            calls = count_interpreted_calls(operation, Path(folder), OPERATIONS_PER_BATCH)
         print(f"{operation}: {sum(calls.values()):.1f} interpreted calls")
         for name, count in list(calls.items())[:rows]:
             print(f"  {count:6.2f}  {name}")
@@ -174,7 +182,15 @@ def main() -> None:
     )
     parser.add_argument(
         "--only",
-        default=",".join((*NODE_CALLS, *OPERATIONS, *HIDDEN, *SMALL, *BY_STREAMS)),
+        default=",".join(
+            (
+                *CALL_KINDS_BY_OPERATION,
+                *OPERATIONS,
+                *TOPOLOGY_HIDING_OPERATIONS,
+                *SMALL_BATCH_OPERATIONS,
+                *TCP_TLS_OPERATIONS,
+            )
+        ),
         help="operations, with commas",
     )
     views = ("module", "function", "inclusive", "interpreted")

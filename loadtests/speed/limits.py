@@ -27,10 +27,10 @@ from proxy.shm.pipe_layout import PipeTiming
 from proxy.shm.pipes import ADMITTED, RateLimitTable
 from proxy.shm.sources import FloodSourceTable
 
-TIMES = (1, 2, 10)
+LOAD_FACTORS = (1, 2, 10)
 INTERVAL_MS = 1_000
 TIMING = PipeTiming(INTERVAL_MS, INTERVAL_MS, 20, limit_per_interval=True)
-CHECKS = 200_000
+TIMED_CHECK_COUNT = 200_000
 
 
 def now_ms() -> int:
@@ -100,9 +100,9 @@ def describe_check_cost(algorithm: int) -> str:
     figures = []
     for limit in (2**31 - 1, 0):
         begin = time.perf_counter_ns()
-        for _ in range(CHECKS):
+        for _ in range(TIMED_CHECK_COUNT):
             pipes.check_request(b"load", limit, algorithm, 1_000_000)
-        figures.append((time.perf_counter_ns() - begin) / CHECKS)
+        figures.append((time.perf_counter_ns() - begin) / TIMED_CHECK_COUNT)
     return (
         f"{algorithms.ALGORITHM_NAMES[algorithm]:9} {figures[0]:4.0f} ns admits, "
         f"{figures[1]:4.0f} ns refuses"
@@ -117,9 +117,9 @@ def describe_flood_guard_cost() -> str:
         if banned:
             sources.ban(first, 2_000_000)
         begin = time.perf_counter_ns()
-        for number in range(CHECKS):
+        for number in range(TIMED_CHECK_COUNT):
             sources.count_datagram(first + number % spread, 1_000_000)
-        figures.append((time.perf_counter_ns() - begin) / CHECKS)
+        figures.append((time.perf_counter_ns() - begin) / TIMED_CHECK_COUNT)
     return "flood guard {:.0f} ns one source, {:.0f} ns of 10,000 sources, {:.0f} ns banned".format(
         *figures
     )
@@ -133,7 +133,7 @@ def main() -> int:
         held = [
             run(algorithm, times, arguments, Path(folder))
             for algorithm in range(len(algorithms.ALGORITHM_NAMES))
-            for times in TIMES
+            for times in LOAD_FACTORS
         ]
     for algorithm in range(len(algorithms.ALGORITHM_NAMES)):
         print(describe_check_cost(algorithm))

@@ -30,8 +30,8 @@ from loadtests.results.command import build_option_parser
 MAX_CPU_PERCENT = 5.0  # percent of one core
 MAX_BURST_RATIO = 1.5  # multiple of the normal pings per second
 ROUND_TRIP_S = (0.01, 0.06)  # round-trip time range
-UNANSWERED = 200  # REGISTERs in flight
-COPIED = re.compile(rb"^(?:Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE)
+MAX_REGISTERS_IN_FLIGHT = 200  # REGISTERs in flight
+COPIED_HEADERS_PATTERN = re.compile(rb"^(?:Via|From|To|Call-ID|CSeq):.*\r\n", re.MULTILINE)
 
 
 class PhonesBehindNat:
@@ -47,7 +47,7 @@ class PhonesBehindNat:
         self.selector.register(self.socket, selectors.EVENT_READ)
         self.registered = 0
         self.pings: Counter[int] = Counter()  # by second
-        self.answers: list[tuple[float, bytes]] = []  # heap of (send time, response)
+        self.scheduled_responses: list[tuple[float, bytes]] = []  # heap of (send time, response)
 
     def register(self, phones: int) -> None:
         """Register all phones, each with its private address in Contact."""
@@ -56,7 +56,7 @@ class PhonesBehindNat:
             inside = b"192.168.%d.%d:5060" % (number >> 8 & 0xFF, number & 0xFF)
             datagram = build_register(f"u{number}", port, expires=7200)
             self.socket.send(re.sub(rb"(Contact: <sip:\w+@)[^>]+", rb"\g<1>" + inside, datagram))
-            while number - self.registered > UNANSWERED:
+            while number - self.registered > MAX_REGISTERS_IN_FLIGHT:
                 self.respond_to_due_pings(0.05)
         self.respond_to_pings_until(lambda: self.registered >= phones, 30)
 
@@ -69,18 +69,20 @@ class PhonesBehindNat:
     def respond_to_due_pings(self, seconds: float) -> None:
         """Send the responses that are due, then read new messages, waiting up to `seconds`."""
         now = time.monotonic()
-        while self.answers and self.answers[0][0] <= now:
-            self.socket.send(heapq.heappop(self.answers)[1])
-        if self.answers:
-            seconds = min(seconds, self.answers[0][0] - now)
+        while self.scheduled_responses and self.scheduled_responses[0][0] <= now:
+            self.socket.send(heapq.heappop(self.scheduled_responses)[1])
+        if self.scheduled_responses:
+            seconds = min(seconds, self.scheduled_responses[0][0] - now)
         if not self.selector.select(seconds):
             return
         for data in self.iter_received_datagrams():
             if data.startswith(b"OPTIONS"):
                 self.pings[int(now)] += 1
-                lines = b"".join(COPIED.findall(data))
+                lines = b"".join(COPIED_HEADERS_PATTERN.findall(data))
                 answer = b"SIP/2.0 200 OK\r\n" + lines + b"Content-Length: 0\r\n\r\n"
-                heapq.heappush(self.answers, (now + random.uniform(*ROUND_TRIP_S), answer))
+                heapq.heappush(
+                    self.scheduled_responses, (now + random.uniform(*ROUND_TRIP_S), answer)
+                )
             elif data.startswith(b"SIP/2.0 200"):
                 self.registered += 1
 

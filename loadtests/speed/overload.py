@@ -33,18 +33,19 @@ from loadtests.nodes.servers import Server, Sipherd
 from loadtests.phones.generating import run_load_generator
 from loadtests.results.command import build_option_parser
 
-USERS: Final = 1_000
-CALL_EVERY: Final = 5
-HOLD_S: Final = 2
-WINDOW: Final = 128  # operations in flight: enough to saturate, too few for a standing queue
+USER_COUNT: Final = 1_000
+OPERATIONS_PER_CALL: Final = 5
+CALL_DURATION_S: Final = 2
+# operations in flight: enough to saturate, too few for a standing queue
+OPERATIONS_IN_FLIGHT: Final = 128
 SLOW_POLICY_WINDOW: Final = 16  # window with a slow policy
-GOODPUT: Final = 0.9
-P99_MS: Final = 100.0
+MIN_GOODPUT_RATIO: Final = 0.9
+MAX_P99_MS: Final = 100.0
 MAX_RECOVERY_S: Final = 5.0
-GROWTH_BYTES: Final = 32 << 20
+MAX_GROWTH_BYTES: Final = 32 << 20
 SAMPLE_S: Final = 1.0
-OFFERS: Final = 20  # maximum number of untimed runs
-SUMMED: Final = (
+MAX_UNTIMED_RUNS: Final = 20  # maximum number of untimed runs
+SUMMED_COUNTERS: Final = (
     "calls",
     "calls_refused",
     "refreshes",
@@ -52,7 +53,7 @@ SUMMED: Final = (
     "byes",
     "byes_answered",
 )
-BURN: Final = """import time
+CPU_BURN_POLICY: Final = """import time
 
 import sipherd
 
@@ -127,7 +128,7 @@ def create_server(folder: Path, policy_us: int) -> Sipherd:
     settings = ""
     if policy_us:
         script = folder / "burn.py"
-        script.write_text(BURN.format(seconds=policy_us / 1e6))
+        script.write_text(CPU_BURN_POLICY.format(seconds=policy_us / 1e6))
         settings = f"[routing]\nscript = {json.dumps(str(script))}\n"
     return Sipherd(folder, capacity=20_000, settings=settings, sheds_load=True)
 
@@ -137,14 +138,16 @@ def measure_capacity(server: Server, window: int, seconds: float) -> dict[str, f
 
     Also measure the cost of one call, expressed as a number of refreshes.
     """
-    mix: tuple[object, ...] = ("-u", USERS, "-w", window, "-c", CALL_EVERY)
+    mix: tuple[object, ...] = ("-u", USER_COUNT, "-w", window, "-c", OPERATIONS_PER_CALL)
     # warm up caches and branch predictors
     run_load_generator(server, "mix", *mix, "-d", 1, strict=False)
     done = run_load_generator(server, "mix", *mix, "-d", seconds, strict=False)
     refresh = run_load_generator(
-        server, "refresh", "-u", USERS, "-w", window, "-d", 2, strict=False
+        server, "refresh", "-u", USER_COUNT, "-w", window, "-d", 2, strict=False
     )
-    call = run_load_generator(server, "call", "-u", USERS, "-w", window // 2, "-d", 2, strict=False)
+    call = run_load_generator(
+        server, "call", "-u", USER_COUNT, "-w", window // 2, "-d", 2, strict=False
+    )
     weight = call["server_cpu_us"] / refresh["server_cpu_us"]
     return {
         "operations": done["per_second"],
@@ -153,28 +156,29 @@ def measure_capacity(server: Server, window: int, seconds: float) -> dict[str, f
     }
 
 
-def evaluate_pass_criteria(found: dict[str, Any], untimed: bool) -> dict[str, bool]:
+def evaluate_pass_criteria(results: dict[str, Any], untimed: bool) -> dict[str, bool]:
     """Return each pass criterion and whether it was met."""
-    shed = found["shed"]
+    shed = results["shed"]
     always = {
-        "everything within calls was served": found["byes"] == found["byes_answered"] > 0,
+        "everything within calls was served": results["byes"] == results["byes_answered"] > 0,
         "work was turned away and counted": sum(shed.values()) > 0,
-        "no worker was replaced": found["restarts"] == 0,
-        "no fault of ours was found": found["internal_errors"] == 0,
+        "no worker was replaced": results["restarts"] == 0,
+        "no fault of ours was found": results["internal_errors"] == 0,
     }
     if untimed:
         return always
     return always | {
         # timed only: a starved process drops packets
-        "nothing was lost in queues": found["receive_drops"] == 0,
-        f"goodput is {GOODPUT:.0%} of capacity": found["goodput"] >= GOODPUT,
-        f"p99 of what was admitted is {P99_MS:.0f} ms": max(
-            found["setup_p99_ms"], found["refresh_p99_ms"]
+        "nothing was lost in queues": results["receive_drops"] == 0,
+        f"goodput is {MIN_GOODPUT_RATIO:.0%} of capacity": results["goodput"] >= MIN_GOODPUT_RATIO,
+        f"p99 of what was admitted is {MAX_P99_MS:.0f} ms": max(
+            results["setup_p99_ms"], results["refresh_p99_ms"]
         )
-        <= P99_MS,
-        f"all is well after {MAX_RECOVERY_S:.0f} s": found["calm_after_s"] <= MAX_RECOVERY_S,
-        "memory is flat": found["growth_bytes"] <= GROWTH_BYTES,
-        "the generator kept up": found["generator_lag_ms"] < P99_MS and not found["skipped"],
+        <= MAX_P99_MS,
+        f"all is well after {MAX_RECOVERY_S:.0f} s": results["calm_after_s"] <= MAX_RECOVERY_S,
+        "memory is flat": results["growth_bytes"] <= MAX_GROWTH_BYTES,
+        "the generator kept up": results["generator_lag_ms"] < MAX_P99_MS
+        and not results["skipped"],
     }
 
 
@@ -182,7 +186,16 @@ def offer_fixed_rate_load(
     server: Server, window: int, rate: float, seconds: float, *more: object
 ) -> dict[str, Any]:
     """Offer the mix at a fixed rate in an open loop and return the generator's result."""
-    mix: tuple[object, ...] = ("-u", USERS, "-w", window, "-c", CALL_EVERY, "-H", HOLD_S)
+    mix: tuple[object, ...] = (
+        "-u",
+        USER_COUNT,
+        "-w",
+        window,
+        "-c",
+        OPERATIONS_PER_CALL,
+        "-H",
+        CALL_DURATION_S,
+    )
     load = (*mix, "-r", round(rate), "-d", seconds, *more)
     return run_load_generator(server, "mix", *load, timeout=seconds + 180, strict=False)
 
@@ -191,10 +204,10 @@ def offer_load_until_enough_done(
     server: Server, window: int, args: argparse.Namespace
 ) -> dict[str, Any]:
     """Repeat the load until enough operations have completed, and return the summed counts."""
-    found = dict.fromkeys(SUMMED, 0)
-    for _ in range(OFFERS):
+    found = dict.fromkeys(SUMMED_COUNTERS, 0)
+    for _ in range(MAX_UNTIMED_RUNS):
         last = offer_fixed_rate_load(server, window, args.rate, args.seconds)
-        found = {name: found[name] + last[name] for name in SUMMED}
+        found = {name: found[name] + last[name] for name in SUMMED_COUNTERS}
         if min(found["byes"], found["refreshes"]) > args.least:
             break
     return last | found
@@ -219,7 +232,7 @@ def measure_overload_phases(
 def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     """Start a server, overload it, and return the results."""
     theirs, ours = split_cpus()
-    window = SLOW_POLICY_WINDOW if args.policy_us else WINDOW
+    window = SLOW_POLICY_WINDOW if args.policy_us else OPERATIONS_IN_FLIGHT
     with pin_to_cpus(theirs):
         server = create_server(folder, args.policy_us)
         server.start()

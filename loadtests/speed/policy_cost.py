@@ -21,13 +21,13 @@ from workers.settings.policy_script import RoutingScript, load_policy
 from workers.testing.fake_worker import FakeWorker, address
 
 MAX_COST_US = 2.5
-MESSAGES = 5_000
+MESSAGES_PER_ROUND = 5_000
 ROUNDS = 15
 SCRIPT = Path(__file__).resolve().parents[2] / "conf" / "routing.py"
 
 
 # Substitute for a finished coroutine; resuming it runs no Python code.
-DONE = iter(())
+FINISHED_COROUTINE = iter(())
 
 
 class PolicyBenchmark:
@@ -40,7 +40,7 @@ class PolicyBenchmark:
         script = (
             load_policy(SCRIPT) if with_policy else RoutingScript(self.perform_final_action_only)
         )  # type: ignore[arg-type]
-        self.world = FakeWorker(folder, script, capacity=10 * MESSAGES)
+        self.worker = FakeWorker(folder, script, capacity=10 * MESSAGES_PER_ROUND)
         self.phone = Telephone("alice", address("192.0.2.1:5060"))
         self.bob = Telephone("bob", address("192.0.2.2:5060"))
 
@@ -54,7 +54,7 @@ class PolicyBenchmark:
         else:
             request.record_route()
             request.relay(request.lookup())
-        return DONE
+        return FINISHED_COROUTINE
 
     def build_request(self) -> bytes:
         """Build one request of the benchmarked method."""
@@ -67,16 +67,16 @@ class PolicyBenchmark:
     def measure_us_per_message(self) -> float:
         """Run one round and return the CPU microseconds per message."""
         # re-register, because time passes between rounds
-        self.world.deliver(self.bob.register(), self.bob.at)
-        data = [self.build_request() for _ in range(MESSAGES)]
-        receive, source = self.world.core.receive, self.phone.at
+        self.worker.deliver(self.bob.register(), self.bob.at)
+        data = [self.build_request() for _ in range(MESSAGES_PER_ROUND)]
+        receive, source = self.worker.core.receive, self.phone.at
         began = time.process_time()
         for each in data:
             receive(each, source, 0)
         took = time.process_time() - began
-        self.world.layer.outbox.clear()
-        self.world.wait(400)
-        return took / MESSAGES * 1e6
+        self.worker.layer.outbox.clear()
+        self.worker.wait(400)
+        return took / MESSAGES_PER_ROUND * 1e6
 
 
 def measure_policy_cost(kind: str) -> tuple[float, float]:

@@ -16,9 +16,9 @@ from loadtests.results.command import build_option_parser
 from proxy.errors import LockTimeout
 from proxy.shm.profile_table import ProfileTable
 
-SIZES = (10, 1_000, 20_000)
-STEPS = 5_000
-NOW = 1
+PROFILE_SIZES = (10, 1_000, 20_000)
+TIMED_OPERATION_COUNT = 5_000
+FIXED_TIMESTAMP = 1
 
 
 def make_dialog_id(number: int) -> bytes:
@@ -26,16 +26,18 @@ def make_dialog_id(number: int) -> bytes:
     return number.to_bytes(8, "little") + bytes(8)
 
 
-def attempt_profile_joins(table: ProfileTable, which: int, rounds: int, each: int, cap: int) -> int:
-    """Make `each` join attempts per round and return the number of lock timeouts."""
+def attempt_profile_joins(
+    table: ProfileTable, process_index: int, rounds: int, joins_per_round: int, cap: int
+) -> int:
+    """Make `joins_per_round` join attempts per round and return the number of lock timeouts."""
     late = 0
     for round_ in range(rounds):
         key = b"trunk\0%d" % round_
-        for number in range(each):
-            who = make_dialog_id(which << 48 | round_ << 16 | number)
+        for number in range(joins_per_round):
+            who = make_dialog_id(process_index << 48 | round_ << 16 | number)
             while True:
                 try:
-                    table.join(key, who, 1, cap, NOW)
+                    table.join(key, who, 1, cap, FIXED_TIMESTAMP)
                     break
                 except LockTimeout:
                     late += 1
@@ -55,7 +57,10 @@ def race_for_profile_limit(workers: int, rounds: int, cap: int) -> bool:
         children.append(pid)
     for pid in children:
         os.waitpid(pid, 0)
-    exact = sum(table.member_count(b"trunk\0%d" % round_, NOW) == cap for round_ in range(rounds))
+    exact = sum(
+        table.member_count(b"trunk\0%d" % round_, FIXED_TIMESTAMP) == cap
+        for round_ in range(rounds)
+    )
     print(f"{exact} of {rounds} rounds admitted exactly {cap} of {workers * each}")
     return exact == rounds
 
@@ -64,17 +69,17 @@ def describe_profile_costs(size: int) -> str:
     """Describe the nanoseconds per join, size query and leave in a profile without a value."""
     table = ProfileTable.create(None, 64, 4 * size)
     for number in range(size):
-        table.join(b"all\0", make_dialog_id(number), 1, 0, NOW)
-    steps = [make_dialog_id(size + number) for number in range(min(STEPS, size))]
+        table.join(b"all\0", make_dialog_id(number), 1, 0, FIXED_TIMESTAMP)
+    steps = [make_dialog_id(size + number) for number in range(min(TIMED_OPERATION_COUNT, size))]
     started = time.perf_counter_ns()
     for who in steps:
-        table.join(b"all\0", who, 1, 10 * size, NOW)
+        table.join(b"all\0", who, 1, 10 * size, FIXED_TIMESTAMP)
     joined = time.perf_counter_ns()
     for _ in steps:
-        table.member_count(b"all\0", NOW)
+        table.member_count(b"all\0", FIXED_TIMESTAMP)
     asked = time.perf_counter_ns()
     for who in steps:
-        table.remove_member(b"all\0", who, NOW)
+        table.remove_member(b"all\0", who, FIXED_TIMESTAMP)
     left = time.perf_counter_ns()
     count = len(steps)
     return (
@@ -87,7 +92,7 @@ def main() -> int:
     """Run the cost benchmark and the race; return 1 if a round admitted the wrong number."""
     parser = build_option_parser(__doc__, workers=4, rounds=1_000, cap=10)
     arguments = parser.parse_args()
-    for size in SIZES:
+    for size in PROFILE_SIZES:
         print(describe_profile_costs(size))
     return 0 if race_for_profile_limit(arguments.workers, arguments.rounds, arguments.cap) else 1
 

@@ -24,9 +24,9 @@ from loadtests.results.command import Report, build_option_parser, run_and_repor
 from workers.storage.setup import create_tables
 
 SETTINGS: Final = 'provisioned = true\n[storage]\nurls = ["sqlite:///{}"]\n'
-PATIENCE_S: Final = 900.0
-QUIET_S: Final = 10.0
-USERS: Final = "SELECT username, ha1 FROM subscriber ORDER BY username"
+WAIT_TIMEOUT_S: Final = 900.0
+IDLE_PERIOD_S: Final = 10.0
+SELECT_USERS_SQL: Final = "SELECT username, ha1 FROM subscriber ORDER BY username"
 
 
 def run_sqlite_statement(
@@ -65,7 +65,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
         def has_all() -> bool:
             return run_sqlite_statement(other, "SELECT count(*) FROM subscriber") == [(args.users,)]
 
-        wait_until(has_all, PATIENCE_S, 0.2)
+        wait_until(has_all, WAIT_TIMEOUT_S, 0.2)
         copied, cost = time.monotonic() - began, [processes.tree_cpu_seconds(pid) for pid in pids]
         times = []
         for number in range(args.changes):
@@ -75,22 +75,24 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
             )
             query = f"SELECT ha1 FROM subscriber WHERE username = 'user{number}'"
             wait_until(
-                lambda query=query: run_sqlite_statement(other, query) == [("new",)], PATIENCE_S
+                lambda query=query: run_sqlite_statement(other, query) == [("new",)], WAIT_TIMEOUT_S
             )
             times.append(time.monotonic() - began)
-        time.sleep(QUIET_S)
+        time.sleep(IDLE_PERIOD_S)
         busy = processes.tree_cpu_seconds(pids[0])
-        time.sleep(QUIET_S)
+        time.sleep(IDLE_PERIOD_S)
         report = {
             "users": args.users,
             "copied_s": round(copied, 1),
             "cpu_s": [round(each, 1) for each in cost],
             "change_p50_s": round(statistics.median(times), 2),
             "change_most_s": round(max(times), 2),
-            "idle_cpu": round((processes.tree_cpu_seconds(pids[0]) - busy) / QUIET_S, 4),
+            "idle_cpu": round((processes.tree_cpu_seconds(pids[0]) - busy) / IDLE_PERIOD_S, 4),
             "memory_mb": round((processes.private_memory_bytes(pids[1]) - before) / 1e6, 1),
         }
-        return report, run_sqlite_statement(one, USERS) == run_sqlite_statement(other, USERS)
+        return report, run_sqlite_statement(one, SELECT_USERS_SQL) == run_sqlite_statement(
+            other, SELECT_USERS_SQL
+        )
 
 
 if __name__ == "__main__":

@@ -47,26 +47,26 @@ seconds = 10
 """
 MAX_SETUP_P99_MS: Final = 100.0
 MAX_KB_PER_CALL: Final = 32
-ORDINARY: Final = ("call", "-u", 100, "-r", 100)
-AWAKE: Final = 100
-LINES: Final = 8  # sockets per side; asyncio reads one datagram per socket and iteration
-WINDOW: Final = 100  # REGISTERs in flight
-ROLES: Final = ("udp worker", "lookups")
-COUNTED: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_late")
+ORDINARY_CALL_OPTIONS: Final = ("call", "-u", 100, "-r", 100)
+CONNECTED_APP_COUNT: Final = 100
+SOCKETS_PER_SIDE: Final = 8  # sockets per side; asyncio reads one datagram per socket and iteration
+REGISTERS_IN_FLIGHT: Final = 100  # REGISTERs in flight
+PUSH_PROCESS_ROLES: Final = ("udp worker", "lookups")
+PUSH_COUNTER_NAMES: Final = ("pushes_sent", "pushes_refused", "phones_woken", "phones_too_late")
 
 
-def build_push_register(at: HasLocalAddress, user: str, way: str) -> str:
+def build_push_register(at: HasLocalAddress, user: str, transport: str) -> str:
     """Build the REGISTER of an app, with push notification parameters."""
     return build_register_for_transport(
-        at, user, way, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}"
+        at, user, transport, 1, f";pn-provider=fcm;pn-param=example;pn-prid={user}"
     )
 
 
 def register_and_disconnect(server: Sipherd, port: int, users: list[str]) -> None:
     """Register all apps over one TCP connection and then close it."""
     site = StreamTelephone(port, None)
-    for first in range(0, len(users), WINDOW):
-        some = users[first : first + WINDOW]
+    for first in range(0, len(users), REGISTERS_IN_FLIGHT):
+        some = users[first : first + REGISTERS_IN_FLIGHT]
         site.sock.sendall("".join(build_push_register(site, user, "TCP") for user in some).encode())
         for _ in some:
             site.expect_message(b"SIP/2.0 200")
@@ -80,29 +80,31 @@ class PushCallRun:
 
     def __init__(self, server: Sipherd, args: argparse.Namespace) -> None:
         self.server, self.args = server, args
-        self.chance = random.Random(args.seed)
-        self.tally = TrafficCounters()
-        self.under_way = self.most_under_way = 0
-        self.waking: set[asyncio.Task[None]] = set()
+        self.rng = random.Random(args.seed)
+        self.counters = TrafficCounters()
+        self.pending_calls = self.peak_pending_calls = 0
+        self.wake_tasks: set[asyncio.Task[None]] = set()
 
-    async def run_phases(self, port: int, sleepers: list[str]) -> dict[str, Report]:
+    async def run_phases(self, port: int, suspended_apps: list[str]) -> dict[str, Report]:
         """Call connected and then suspended apps, and return the results of both phases."""
         address = (self.server.host, self.server.port)
-        self.callers = [await SharedPhoneSocket.open(address) for _ in range(LINES)]
-        self.lines = [await SharedPhoneSocket.open(address) for _ in range(LINES)]
+        self.callers = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_SIDE)]
+        self.lines = [await SharedPhoneSocket.open(address) for _ in range(SOCKETS_PER_SIDE)]
         for line in self.lines:
-            Callee(line, self.tally, self.chance)
+            Callee(line, self.counters, self.rng)
         service = web.Application()
         service.router.add_post("/push", self.handle_push_request)
         runner = web.AppRunner(service, access_log=None)
         await runner.setup()
         await web.TCPSite(runner, "127.0.0.1", port).start()
-        await asyncio.gather(*(self.reregister_app(f"awake{number}") for number in range(AWAKE)))
+        await asyncio.gather(
+            *(self.reregister_app(f"awake{number}") for number in range(CONNECTED_APP_COUNT))
+        )
         count, seconds = int(self.args.rate * self.args.seconds), self.args.seconds
-        awake = [f"awake{number % AWAKE}" for number in range(count // 3)]
+        awake = [f"awake{number % CONNECTED_APP_COUNT}" for number in range(count // 3)]
         found = {
             "awake": await self.call_users(awake, seconds / 3),
-            "asleep": await self.call_users(sleepers[:count], seconds),
+            "asleep": await self.call_users(suspended_apps[:count], seconds),
         }
         await asyncio.sleep(self.args.answer_s + 1)  # wait for the last end-of-call pushes
         await runner.cleanup()
@@ -111,39 +113,39 @@ class PushCallRun:
     async def handle_push_request(self, question: web.Request) -> web.Response:
         """Handle a push request slowly, and wake the app only when responding."""
         push = await question.json()
-        self.under_way += 1
-        self.most_under_way = max(self.under_way, self.most_under_way)
+        self.pending_calls += 1
+        self.peak_pending_calls = max(self.pending_calls, self.peak_pending_calls)
         await asyncio.sleep(self.args.answer_s)
-        self.under_way -= 1
+        self.pending_calls -= 1
         if push["event"] == "call" and not is_app_switched_off(push["prid"]):
             task = asyncio.create_task(self.reregister_app(push["prid"]))
-            self.waking.add(task)
-            task.add_done_callback(self.waking.discard)
+            self.wake_tasks.add(task)
+            task.add_done_callback(self.wake_tasks.discard)
         return web.Response()
 
     async def reregister_app(self, user: str) -> None:
         """Re-register an app over UDP."""
-        line = self.chance.choice(self.lines)
+        line = self.rng.choice(self.lines)
         answer = await UacTransaction(
             line, build_push_register(line, user, "UDP")
         ).send_and_await_final()
         if answer is None or answer.status != 200:
-            self.tally.failures.append(f"REGISTER {user}: {answer}")
+            self.counters.failures.append(f"REGISTER {user}: {answer}")
 
     async def call_users(self, users: list[str], seconds: float) -> Report:
         """Call each user at `rate` per second, with ordinary calls in parallel for `seconds`."""
         cpu, memory = self.server.cpu_seconds_by_role(), memory_kb(self.server)
         beside = asyncio.create_task(
             asyncio.to_thread(
-                run_load_generator, self.server, *ORDINARY, "-d", seconds, strict=False
+                run_load_generator, self.server, *ORDINARY_CALL_OPTIONS, "-d", seconds, strict=False
             )
         )
         calls, began = [], time.monotonic()
         for number, user in enumerate(users):
             await asyncio.sleep(began + number / self.args.rate - time.monotonic())
             kind = "away" if is_app_switched_off(user) else "answer"
-            line = self.callers[number % LINES]
-            call = OutgoingCall(line, user, kind, self.tally, self.chance)
+            line = self.callers[number % SOCKETS_PER_SIDE]
+            call = OutgoingCall(line, user, kind, self.counters, self.rng)
             calls.append(asyncio.create_task(call.run()))
         under_way, then = sum(not call.done() for call in calls), memory_kb(self.server)
         ordinary = await beside
@@ -152,7 +154,10 @@ class PushCallRun:
         return {
             "called": len(users),
             "under_way": under_way,
-            "cpu_us": {role: round((spent[role] - cpu[role]) / len(users) * 1e6) for role in ROLES},
+            "cpu_us": {
+                role: round((spent[role] - cpu[role]) / len(users) * 1e6)
+                for role in PUSH_PROCESS_ROLES
+            },
             "memory_kb": [memory, then, memory_kb(self.server)],
             "ordinary": {
                 name: ordinary[name]
@@ -169,7 +174,10 @@ def is_app_switched_off(user: str) -> bool:
 def memory_kb(server: Sipherd) -> dict[str, int]:
     """Return the anonymous memory in kB of the roles that handle pushes."""
     found = processes.child_pids_by_role(server.pid)
-    return {role: sum(map(processes.private_memory_bytes, found[role])) // 1024 for role in ROLES}
+    return {
+        role: sum(map(processes.private_memory_bytes, found[role])) // 1024
+        for role in PUSH_PROCESS_ROLES
+    }
 
 
 def run_benchmark(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
@@ -190,17 +198,20 @@ def run_benchmark(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
     return {
         "phones": args.phones,
         **report,
-        **{name: counted[f"sipherd:{name}"] for name in COUNTED},
-        "most_pushes_under_way": apps.most_under_way,
-        "answered": apps.tally.answered,
-        "switched_off": apps.tally.cancelled,
-        "failures": apps.tally.failures[:20],
+        **{name: counted[f"sipherd:{name}"] for name in PUSH_COUNTER_NAMES},
+        "most_pushes_under_way": apps.peak_pending_calls,
+        "answered": apps.counters.answered,
+        "switched_off": apps.counters.cancelled,
+        "failures": apps.counters.failures[:20],
     }, not (
-        apps.tally.failures
+        apps.counters.failures
         or counted["sipherd:pushes_refused"]
         or ordinary["resent"] + ordinary["gave_up"] + ordinary["refused"]
         or ordinary["setup_p99_ms"] > MAX_SETUP_P99_MS
-        or any(then[role] - before[role] > MAX_KB_PER_CALL * asleep["under_way"] for role in ROLES)
+        or any(
+            then[role] - before[role] > MAX_KB_PER_CALL * asleep["under_way"]
+            for role in PUSH_PROCESS_ROLES
+        )
     )
 
 

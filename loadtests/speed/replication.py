@@ -47,8 +47,8 @@ from loadtests.results.command import build_option_parser
 # the 200 to that OPTIONS. This works with any two registrars that share contacts.
 
 
-STEP_S = 0.0002
-LOST_S = 2.0
+POLL_INTERVAL_S = 0.0002
+REPLICATION_TIMEOUT_S = 2.0
 ServerAddress = tuple[str, int]
 
 
@@ -56,9 +56,9 @@ def measure_user_lag(phone: Phone, server: ServerAddress, user: str) -> float:
     """Return the seconds until `server` routes to a registered user, or -1 on timeout."""
     began, uri = time.monotonic(), f"sip:{user}@{DOMAIN}"
     called = f"OPTIONS sip:{user}@".encode()
-    while time.monotonic() - began < LOST_S:
+    while time.monotonic() - began < REPLICATION_TIMEOUT_S:
         phone.send(phone.request("OPTIONS", uri), server)
-        until = time.monotonic() + STEP_S
+        until = time.monotonic() + POLL_INTERVAL_S
         while (left := until - time.monotonic()) > 0:
             ready, _, _ = select.select([phone.sock], [], [], left)
             if ready and phone.sock.recv(65_535).startswith(called):
@@ -73,7 +73,7 @@ def measure_lag(first: ServerAddress, second: ServerAddress, count: int = 300) -
         users = (f"lag{run}{number}" for number in range(count))
         found = [
             measure_user_lag(phone, second, user)
-            if phone.try_register(user, timeout=LOST_S) == 200
+            if phone.try_register(user, timeout=REPLICATION_TIMEOUT_S) == 200
             else -1.0
             for user in users
         ]
@@ -90,8 +90,8 @@ def measure_lag(first: ServerAddress, second: ServerAddress, count: int = 300) -
 
 
 Results = dict[str, Any]
-WINDOW = 128
-PATIENCE_S = 30.0
+REGISTERS_IN_FLIGHT = 128
+WAIT_TIMEOUT_S = 30.0
 THRESHOLDS = {
     "first_to_alone": 1.25,
     "second_to_first": 0.6,
@@ -113,7 +113,7 @@ def are_in_sync(first: ClusterNode, second: ClusterNode) -> bool:
 
 def wait_for_sync(first: ClusterNode, second: ClusterNode) -> None:
     """Wait until both nodes have the same data."""
-    if not wait_until(lambda: are_in_sync(first, second), PATIENCE_S):
+    if not wait_until(lambda: are_in_sync(first, second), WAIT_TIMEOUT_S):
         raise ServerFailed(
             f"the nodes do not agree: {first.cluster_status()} {second.cluster_status()}"
         )
@@ -124,7 +124,9 @@ def wait_for_sync(first: ClusterNode, second: ClusterNode) -> None:
 
 def measure_refresh_cost(server: Server, args: argparse.Namespace) -> Results:
     """Run one closed loop of REGISTERs and return the generator's result."""
-    return run_load_generator(server, "refresh", "-u", args.users, "-d", args.seconds, "-w", WINDOW)
+    return run_load_generator(
+        server, "refresh", "-u", args.users, "-d", args.seconds, "-w", REGISTERS_IN_FLIGHT
+    )
 
 
 def measure_pair_cost(first: ClusterNode, second: ClusterNode, args: argparse.Namespace) -> Results:
@@ -254,7 +256,7 @@ def start_background_load(
 
 def wait_until_all_replicated(first: ClusterNode, second: ClusterNode, phones: int) -> None:
     """Wait until the second node has all phones."""
-    if not wait_until(lambda: second.registered_user_count() >= phones, PATIENCE_S, 0.005):
+    if not wait_until(lambda: second.registered_user_count() >= phones, WAIT_TIMEOUT_S, 0.005):
         raise ServerFailed(
             f"only some phones came: {first.cluster_status()} {second.cluster_status()}"
         )

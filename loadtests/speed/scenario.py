@@ -25,7 +25,7 @@ from loadtests.results.command import build_option_parser
 from loadtests.speed.replication import wait_for_sync
 
 CAPACITY = 50_000
-CLASSES = {
+LOCUST_CLASS_BY_SCENARIO = {
     "steady": "SteadyRegistrar",
     "storm": "MorningStorm",
     "calls": "CallMix",
@@ -57,7 +57,7 @@ def start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.P
     if len(nodes) > 1:
         words += ["--sip-second", f"sip://{nodes[1].host}:{nodes[1].port}"]
     return subprocess.Popen(
-        [sys.executable, "-m", "locust", *map(str, words), CLASSES[args.scenario]],
+        [sys.executable, "-m", "locust", *map(str, words), LOCUST_CLASS_BY_SCENARIO[args.scenario]],
         cwd=ROOT,
         env={**os.environ, "PYTHONPATH": str(ROOT)},
     )
@@ -65,7 +65,7 @@ def start_locust(args: argparse.Namespace, nodes: list[Sipherd]) -> subprocess.P
 
 def main() -> int:
     parser = build_option_parser(__doc__, users=300, seconds=60)
-    parser.add_argument("scenario", choices=CLASSES)
+    parser.add_argument("scenario", choices=LOCUST_CLASS_BY_SCENARIO)
     parser.add_argument("--picture", type=Path, help="draw rate, latency and failures here (PNG)")
     args = parser.parse_args()
     with (

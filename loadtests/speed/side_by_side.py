@@ -51,18 +51,22 @@ from loadtests.comparison.report import Result
 from loadtests.comparison.rounds import LoadFailed, compare_costs, run_alternating_rounds
 from loadtests.comparison.rows import MINIMAL_ROWS, PROVIDER_ROWS, ROWS, STREAM_ROWS
 from loadtests.machine.isolation import enter_private_network
-from loadtests.machine.namespaces import NOT_PERMITTED
+from loadtests.machine.namespaces import EXIT_NOT_PERMITTED
 from loadtests.results.command import build_option_parser
 
-GROUPS: Final = {"provider": PROVIDER_ROWS, "minimal": MINIMAL_ROWS, "streams": STREAM_ROWS}
+ROW_GROUPS: Final = {"provider": PROVIDER_ROWS, "minimal": MINIMAL_ROWS, "streams": STREAM_ROWS}
 RATE_ROWS: Final = {f"{name}-rate": ROWS[name] for name in ("trunk", "call", "refresh")}
-FULL_TABLES: Final = "full-tables"
-DEFAULT_ROWS: Final = f"trunk-rate,provider,{FULL_TABLES}"
+FULL_TABLES_ROW: Final = "full-tables"
+DEFAULT_ROWS: Final = f"trunk-rate,provider,{FULL_TABLES_ROW}"
 SETTLE_S: Final = 1.5  # for the history entries of the phones' first registrations
 
 
 class Comparison:
-    """Measures one row after another, while earlier rows wait for their deferred work."""
+    """Runs the benchmark cases in turn.
+
+    While one case is loaded, the servers of earlier cases finish their deferred work, such as
+    writing CDRs and freeing transactions.
+    """
 
     def __init__(self, args: argparse.Namespace, folder: Path, waiting: ThreadPoolExecutor) -> None:
         self.args, self.folder, self.waiting = args, folder, waiting
@@ -79,7 +83,7 @@ class Comparison:
             with ExitStack() as cleanup:
                 if name in RATE_ROWS:
                     outcome.set_result(self._measure_rate(name, folder, cleanup))
-                elif name == FULL_TABLES:
+                elif name == FULL_TABLES_ROW:
                     outcome = self._measure_full_tables(folder, cleanup)
                 else:
                     outcome = self._measure_cost(name, folder, cleanup)
@@ -108,7 +112,7 @@ class Comparison:
     def _run_rounds(
         self, deployments: Sequence[Deployment], title: str, goal: float, cleanup: ExitStack
     ) -> Future[Result]:
-        """Run the rounds now, and leave the wait for the deferred work to other threads."""
+        """Load the servers in alternating rounds; other threads then wait until they are idle."""
         ours, theirs = run_alternating_rounds(deployments, self.args.rounds, self.args.seconds)
         waits = [self.waiting.submit(meter.add_deferred_work) for meter in (ours, theirs)]
         result = partial(compare_costs, ours, theirs, title, goal)
@@ -163,8 +167,8 @@ def print_results(results: dict[str, Result], chart: Path | None) -> None:
         print(report.format_costs(costs), end="\n\n")
     if rates:
         print(report.format_latencies(rates), end="\n\n")
-    if FULL_TABLES in results:
-        print(report.format_costs([results[FULL_TABLES]]), end="\n\n")
+    if FULL_TABLES_ROW in results:
+        print(report.format_costs([results[FULL_TABLES_ROW]]), end="\n\n")
     if chart and costs:
         report.draw_chart(costs, chart)
 
@@ -182,8 +186,8 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--chart", type=Path, help="draw the CPU times in this PNG file")
     parser.add_argument("--opensips", default="", metavar="PROGRAM", help="instead of Kamailio")
     args = parser.parse_args()
-    names = [name for word in args.rows.split(",") for name in GROUPS.get(word, [word])]
-    if unknown := set(names) - {*ROWS, *RATE_ROWS, FULL_TABLES}:
+    names = [name for word in args.rows.split(",") for name in ROW_GROUPS.get(word, [word])]
+    if unknown := set(names) - {*ROWS, *RATE_ROWS, FULL_TABLES_ROW}:
         parser.error(f"unknown rows: {', '.join(sorted(unknown))}")
     if args.opensips:
         OpenSipsDeployment.program = args.opensips
@@ -199,7 +203,7 @@ def main() -> int:
     args = parse_arguments()
     if not enter_private_network():
         print("this test needs permission to create a network namespace", file=sys.stderr)
-        return NOT_PERMITTED
+        return EXIT_NOT_PERMITTED
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # so that the servers are stopped
     with (
         tempfile.TemporaryDirectory(prefix="side-by-side-") as folder,

@@ -22,20 +22,20 @@ from pathlib import Path
 from typing import Any, Final
 
 from loadtests.machine import processes
-from loadtests.machine.bad_links import CUT, GOOD, LossyNodeLinks
-from loadtests.machine.namespaces import NOT_PERMITTED, NamespacesNotPermitted
+from loadtests.machine.bad_links import CUT_LINK, PERFECT_LINK, LossyNodeLinks
+from loadtests.machine.namespaces import EXIT_NOT_PERMITTED, NamespacesNotPermitted
 from loadtests.nodes.fault_nodes import FaultInjectionNode, make_nodes, wait_for_convergence
 from loadtests.phones.generating import run_load_generator
 from loadtests.reliability.faults import wait_until_nodes_agree
 from loadtests.results.command import build_option_parser
 
-USERS: Final = 5_000
+USER_COUNT: Final = 5_000
 THRESHOLDS: Final = {"throughput": 0.95, "cost": 1.05, "memory_mb": 4.0, "equal_s": 5.0}
 
 
 def measure_register_burst(node: FaultInjectionNode, seconds: float) -> tuple[float, float]:
     """Send REGISTERs at full speed; return the rate and the CPU microseconds per request."""
-    found = run_load_generator(node, "refresh", "-u", USERS, "-d", seconds, "-w", 64)
+    found = run_load_generator(node, "refresh", "-u", USER_COUNT, "-d", seconds, "-w", 64)
     return found["per_second"], found["server_cpu_us"]
 
 
@@ -51,7 +51,7 @@ def take_peer_down(links: LossyNodeLinks, peer: FaultInjectionNode, how: str) ->
     elif how == "frozen":
         peer.freeze()
     else:
-        links.set_quality_of_all_links(CUT)
+        links.set_quality_of_all_links(CUT_LINK)
 
 
 def restore_peer(links: LossyNodeLinks, peer: FaultInjectionNode, how: str) -> None:
@@ -61,7 +61,7 @@ def restore_peer(links: LossyNodeLinks, peer: FaultInjectionNode, how: str) -> N
     elif how == "frozen":
         peer.thaw()
     else:
-        links.set_quality_of_all_links(GOOD)
+        links.set_quality_of_all_links(PERFECT_LINK)
 
 
 def measure_peer_outage(
@@ -69,7 +69,7 @@ def measure_peer_outage(
 ) -> dict[str, Any]:
     """Measure the first node before, during and after the peer's outage."""
     living, peer = nodes
-    run_load_generator(living, "fill", "-u", USERS, "-w", 64)
+    run_load_generator(living, "fill", "-u", USER_COUNT, "-w", 64)
     wait_for_convergence(nodes)
     measure_register_burst(living, 1.0)
     before = [measure_register_burst(living, 2.0) for _ in range(5)]
@@ -80,7 +80,7 @@ def measure_peer_outage(
     meanwhile = []
     while time.monotonic() < until:
         meanwhile.append(measure_register_burst(living, 2.0))
-        run_load_generator(living, "refresh", "-u", USERS, "-d", 5, "-r", args.rate)
+        run_load_generator(living, "refresh", "-u", USER_COUNT, "-d", 5, "-r", args.rate)
         memory.append(clusterer_memory(living))
     restore_peer(links, peer, args.how)
     equal_s = wait_until_nodes_agree(nodes, time.monotonic())
@@ -107,7 +107,7 @@ def measure_peer_outage(
 def run_benchmark(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     """Start two nodes, run the measurement and return the results."""
     with LossyNodeLinks(2, 1) as links:
-        nodes = make_nodes(links, folder, capacity=2 * USERS)
+        nodes = make_nodes(links, folder, capacity=2 * USER_COUNT)
         try:
             for node in nodes:
                 node.start(30.0)
@@ -133,7 +133,7 @@ def main() -> int:
             found = run_benchmark(args, Path(folder))
         except NamespacesNotPermitted as error:
             print(error, file=sys.stderr)
-            return NOT_PERMITTED
+            return EXIT_NOT_PERMITTED
     print(json.dumps(found))
     good = (
         found["throughput"] >= THRESHOLDS["throughput"]

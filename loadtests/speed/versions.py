@@ -21,7 +21,7 @@ from statistics import median
 from typing import Any
 
 from loadtests.comparison.deployment import Services, SipherdDeployment
-from loadtests.comparison.rounds import Meter
+from loadtests.comparison.rounds import CpuCostMeter
 from loadtests.comparison.rows import ROWS, Row
 from loadtests.machine.isolation import enter_private_network
 from loadtests.machine.namespaces import NamespacesNotPermitted
@@ -40,7 +40,7 @@ def measure_cost_pairs(
         meters = []
         for deployment in (ours, theirs):
             deployment.start(cleanup)
-            meters.append(Meter(deployment))
+            meters.append(CpuCostMeter(deployment))
             meters[-1].run_round(1.0)
         for _ in range(pairs):
             for meter in random.sample(meters, 2):

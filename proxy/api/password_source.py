@@ -17,7 +17,12 @@ from proxy.core.context import WorkerContext
 from proxy.core.pending import Pending
 from proxy.features.auth.policy_password import ha1_columns
 from proxy.features.auth.user_lookup import PendingUserQuery, SendQuery
-from proxy.features.auth.user_queries import SUBSCRIBER, Field, Rows, SubscriberQuery
+from proxy.features.auth.user_queries import (
+    SUBSCRIBER_QUERY_KIND,
+    ColumnValue,
+    ResultRows,
+    SubscriberQuery,
+)
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.bounds import USER_FETCH_TIMEOUT_SECONDS
 from proxy.sip.grammar import as_bytes
@@ -31,7 +36,7 @@ class PasswordResult:
     """A `find_password` result in the format of a storage query result."""
 
     status: int
-    rows: Rows
+    rows: ResultRows
 
 
 class PolicyPasswords:
@@ -41,10 +46,14 @@ class PolicyPasswords:
         self._worker = worker
         self._query_storage = query_storage
 
-    def send_query(self, kind: bytes, fields: list[Field], pending: Pending) -> None:
+    def send_query(self, kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
         """Send a user query to `find_password` or to storage (callback for `UserLookup`)."""
         find: FindPassword | None = self._worker.features[PolicyServices].find_password
-        if find is None or kind != SUBSCRIBER or not isinstance(pending, PendingUserQuery):
+        if (
+            find is None
+            or kind != SUBSCRIBER_QUERY_KIND
+            or not isinstance(pending, PendingUserQuery)
+        ):
             self._query_storage(kind, fields, pending)
         elif self._worker.pendings.start_operation(
             pending, USER_FETCH_TIMEOUT_SECONDS, self._worker.now
@@ -90,7 +99,7 @@ class PasswordLookup(Task):
         return {"work": "find_password"}
 
 
-def subscriber_rows(question: SubscriberQuery, password: str | bytes | None) -> Rows:
+def subscriber_rows(question: SubscriberQuery, password: str | bytes | None) -> ResultRows:
     """Build `subscriber` rows from a password, or from "0x" plus an HA1; no rows for None."""
     if password is None:
         return []

@@ -53,7 +53,7 @@ from proxy.features.gateways.failover import (
     relay_to,
     sending_gateway,
 )
-from proxy.features.media.anchor_options import Networks, anchor_request_media
+from proxy.features.media.anchor_options import RelayInterfaceNames, anchor_request_media
 from proxy.features.media.quality_reports import take_report
 from proxy.features.path.edge_proxy import add_path
 from proxy.features.pickup.call_pickup import pick_up
@@ -62,7 +62,7 @@ from proxy.features.redirect.call_forwarding import follow_redirect
 from proxy.features.stir_shaken.feature import attest, verify_caller
 from proxy.features.stir_shaken.verdict import Verdict
 from proxy.features.topology_hiding.b2bua_tags import PREFIX
-from proxy.features.topology_hiding.external_headers import CALL_ID_PREFIX, IS_WORD
+from proxy.features.topology_hiding.external_headers import CALL_ID_PREFIX, is_token_or_empty
 from proxy.features.topology_hiding.session_timers import check_session_interval
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.routes import Routes
@@ -226,7 +226,7 @@ class Request(ProxyRequest, Server):
         part, for UAs that drop Contact URI parameters.
         """
         prefix = CALL_ID_PREFIX if call_id is True else as_bytes(call_id or b"")
-        if prefix and not IS_WORD(prefix):
+        if prefix and not is_token_or_empty(prefix):
             raise ValueError(f"{prefix!r} is not a valid Call-ID prefix")
         if not self.in_dialog and self.method != "REGISTER":  # a REGISTER must keep its Contact
             self.record_route()
@@ -261,7 +261,7 @@ class Request(ProxyRequest, Server):
         self,
         caller: str = "",
         callee: str = "",
-        networks: Networks = None,
+        networks: RelayInterfaceNames = None,
         record: bool = False,
         engines: int = 0,
         codecs: Collection[str] = (),

@@ -13,14 +13,19 @@ from proxy.core.runner import PolicyRunner, Text
 from proxy.features.dialog_tracking.profiles import require_call_tracker
 from proxy.features.home_nodes.forwarding import filter_reachable_bindings
 from proxy.features.lookups.http_lookup import (
-    DISABLED,
+    LOOKUPS_DISABLED,
     HttpLookup,
     HttpLookupClient,
     HttpResult,
     failed_http_result,
     validate_http_request,
 )
-from proxy.features.lookups.sql_query import PolicySqlClient, SqlChange, SqlResult, Value
+from proxy.features.lookups.sql_query import (
+    PolicySqlClient,
+    SqlChange,
+    SqlParameterValue,
+    SqlResult,
+)
 from proxy.features.policy_tools.dialplan import Translation
 from proxy.features.policy_tools.ratelimit import Ratelimit
 from proxy.features.policy_tools.toolbox import PolicyServices
@@ -108,7 +113,7 @@ class Server(_Runner):
         worker = self.worker
         if HttpLookupClient not in worker.features:
             lookup = HttpLookup()
-            lookup.finish(failed_http_result(DISABLED))
+            lookup.finish(failed_http_result(LOOKUPS_DISABLED))
         else:
             lookup = worker.features[HttpLookupClient].start_lookup(
                 url, body, content_type, timeout, worker.now
@@ -116,7 +121,7 @@ class Server(_Runner):
         return lookup
 
     def sql_query(
-        self, statement: Text, *, timeout: float = 1.0, **values: Value
+        self, statement: Text, *, timeout: float = 1.0, **values: SqlParameterValue
     ) -> Awaitable[SqlResult]:
         """Run a read-only query on the [storage] databases; await it for the `SqlResult`.
 
@@ -126,7 +131,7 @@ class Server(_Runner):
         return self._start_sql_query(statement, values, timeout, False)
 
     def _start_sql_query(
-        self, statement: Text, values: dict[str, Value], timeout: float, is_typed: bool
+        self, statement: Text, values: dict[str, SqlParameterValue], timeout: float, is_typed: bool
     ) -> Awaitable[SqlResult]:
         if PolicySqlClient not in self.worker.features:
             raise RuntimeError("this node has no databases")
@@ -136,7 +141,7 @@ class Server(_Runner):
         return CheckedAwaitable("sql_query", pending)
 
     def sql_execute(
-        self, statement: Text, *, timeout: float = 1.0, **values: Value
+        self, statement: Text, *, timeout: float = 1.0, **values: SqlParameterValue
     ) -> Awaitable[SqlChange]:
         """Run an SQL write on the [storage] databases; await it for the `SqlChange`.
 

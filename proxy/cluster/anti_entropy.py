@@ -26,7 +26,7 @@ from proxy.cluster.frames import Frame, decode_records
 from proxy.cluster.link import LinkEvent, LinkState, PeerLink
 from proxy.cluster.membership import Membership
 from proxy.cluster.messages import (
-    SNAPSHOT_HEAD,
+    SNAPSHOT_HEADER_STRUCT,
     FrameKind,
     SnapshotEnd,
     SyncAck,
@@ -69,12 +69,12 @@ class AntiEntropy:
         self.deferred_peers: dict[int, int] = {}
         # the peer to serve next, and its request
         self._queued_request: tuple[int, SyncRequest] | None = None
-        self._last_completed = (0, 0)  # donor and request ID of the last complete snapshot
+        self._last_completed_request = (0, 0)  # donor and request ID of the last complete snapshot
         # summary of the last snapshot received: node, records, new, at
         self.last_snapshot: dict[str, int] = {}
         self.started_at = -1
         self._request_count = 0
-        self._donor_retry_at: dict[int, int] = {}  # donor -> earliest time to ask it again
+        self._retry_time_by_source: dict[int, int] = {}  # donor -> earliest time to ask it again
 
     # -- sync state --------------------------------------------------------------------------------
 
@@ -141,13 +141,15 @@ class AntiEntropy:
         self.reason = reason
         self.wire.log_event("synced", reason)
 
-    def _consider_seeding(self, now: int) -> None:
+    def _declare_baseline_if_seed(self, now: int) -> None:
         if self.has_baseline or self.incoming is not None:
             return
         if not self.links:
             self.declare_baseline("the only node")
         elif self._synced_peers():
-            if not self._donor_retry_at:  # otherwise keep the reason why the last attempt failed
+            if (
+                not self._retry_time_by_source
+            ):  # otherwise keep the reason why the last attempt failed
                 self.reason = "waiting for a donor"
         elif not self.settings.seed:
             self.reason = "no node is synced, and this one is not a seed"
@@ -174,7 +176,7 @@ class AntiEntropy:
         if self.started_at < 0:
             self.started_at = now
         self._check_incoming_timeouts(now)
-        self._consider_seeding(now)
+        self._declare_baseline_if_seed(now)
         if self.incoming is None and self.replication.are_digests_complete:
             self._request_snapshot(now)
         return self._serve_snapshot(now)
@@ -184,19 +186,19 @@ class AntiEntropy:
         if pull is None:
             return
         if now - pull.last_progress_at >= self.settings.timers.snapshot_timeout_ms:
-            self._abort_incoming(now, "it timed out")
+            self._abort_incoming_snapshot(now, "it timed out")
         elif (
             not pull.has_response
             and now - pull.requested_at >= 2 * self.settings.timers.retransmit_ms
         ):
-            self._send_sync_ask(pull, now)
+            self._send_snapshot_request(pull, now)
 
-    def _abort_incoming(self, now: int, why: str) -> None:
+    def _abort_incoming_snapshot(self, now: int, reason: str) -> None:
         assert self.incoming is not None
         donor = self.incoming.source_node
-        self._set_unsynced_reason(f"the snapshot of node {donor} was aborted: {why}")
+        self._set_unsynced_reason(f"the snapshot of node {donor} was aborted: {reason}")
         self.wire.counters["snapshots_failed"] += 1
-        self._donor_retry_at[donor] = now + self.settings.timers.hello_retry_ms
+        self._retry_time_by_source[donor] = now + self.settings.timers.hello_retry_ms
         self.incoming = None
 
     def _set_unsynced_reason(self, reason: str) -> None:
@@ -213,8 +215,10 @@ class AntiEntropy:
             for peer, link in self.links.items()
             if link.receiver.accepts_changes and now >= link.receiver.resync_at
         ]
-        synced = {peer for peer in self._synced_peers() if now >= self._donor_retry_at.get(peer, 0)}
-        needy = [peer for peer in needy if now >= self._donor_retry_at.get(peer, 0)]
+        synced = {
+            peer for peer in self._synced_peers() if now >= self._retry_time_by_source.get(peer, 0)
+        }
+        needy = [peer for peer in needy if now >= self._retry_time_by_source.get(peer, 0)]
         load = {}
         for peer in self.links:
             beat = self.membership.peers[peer].last_heartbeat
@@ -226,27 +230,27 @@ class AntiEntropy:
         donor_synced = beat is not None and beat.has_baseline
         self._request_count += 1
         question = now << 16 | self._request_count & 0xFFFF
-        self.links[donor].receiver.has_missed = False
+        self.links[donor].receiver.has_missed_changes = False
         self.incoming = IncomingSnapshot(donor, question, donor_synced, now, now)
-        self._send_sync_ask(self.incoming, now)
+        self._send_snapshot_request(self.incoming, now)
 
-    def _send_sync_ask(self, pull: IncomingSnapshot, now: int) -> None:
-        pull.requested_at = now
-        ask = SyncRequest(pull.request_id, self.replication.digests.bucket_checksums)
-        link = self.links[pull.source_node]
+    def _send_snapshot_request(self, snapshot: IncomingSnapshot, now: int) -> None:
+        snapshot.requested_at = now
+        ask = SyncRequest(snapshot.request_id, self.replication.digests.bucket_checksums)
+        link = self.links[snapshot.source_node]
         link.unanswered_requests += 1
         self.wire.send_frame(link, FrameKind.SYNC_ASK, 0, ask.encode())
 
-    def on_sync_later(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_snapshot_deferred(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a peer's reply that it is too busy to send a snapshot (a SYNC_LATER frame).
 
         The snapshot is requested again after a delay.
         """
-        if self._matching_incoming(link, decode_request_id(frame.body)) is None:
+        if self._find_incoming_snapshot(link, decode_request_id(frame.body)) is None:
             return
         pace = self.settings.timers
         # Add a per-node delay so that deferred nodes do not all retry at the same time.
-        self._donor_retry_at[link.peer] = (
+        self._retry_time_by_source[link.peer] = (
             now + pace.hello_retry_ms + 97 * self.settings.node % pace.hello_retry_ms
         )
         self._set_unsynced_reason(f"node {link.peer} is busy with another snapshot")
@@ -257,18 +261,18 @@ class AntiEntropy:
 
         A frame that arrives out of order is not applied; the peer retransmits it.
         """
-        (question,) = unpack(SNAPSHOT_HEAD, frame.body, 0)
-        records = decode_records(frame.body, SNAPSHOT_HEAD.size)
+        (question,) = unpack(SNAPSHOT_HEADER_STRUCT, frame.body, 0)
+        records = decode_records(frame.body, SNAPSHOT_HEADER_STRUCT.size)
         self.replication.validate_records(records)
-        pull = self._matching_incoming(link, question)
+        pull = self._find_incoming_snapshot(link, question)
         if pull is None:
             return
         in_order = frame.sequence == pull.next_frame_number
         if in_order:
             done = self.replication.apply_records(link, records, wall)
             if done <= 0:
-                link.receiver.handle_event(LinkEvent.MISSED)
-                self._abort_incoming(now, link.stall_reason)
+                link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
+                self._abort_incoming_snapshot(now, link.stall_reason)
                 link.receiver.resync_at = now + self.settings.timers.first_resync_ms
                 return
             pull.changed_records += done - 1
@@ -276,9 +280,12 @@ class AntiEntropy:
         pull.is_ack_pending = True
         pull.has_missing_frames |= frame.sequence > pull.next_frame_number
 
-    def _matching_incoming(self, link: PeerLink, question: int) -> IncomingSnapshot | None:
+    def _find_incoming_snapshot(self, link: PeerLink, request_id: int) -> IncomingSnapshot | None:
         pull = self.incoming
-        is_meant = pull is not None and (pull.source_node, pull.request_id) == (link.peer, question)
+        is_meant = pull is not None and (pull.source_node, pull.request_id) == (
+            link.peer,
+            request_id,
+        )
         return pull if is_meant else None
 
     def send_pending_sync_ack(self) -> None:
@@ -298,10 +305,10 @@ class AntiEntropy:
             )
 
     def _send_sync_ack(
-        self, link: PeerLink, question: int, expected: int, gap: bool = False
+        self, link: PeerLink, request_id: int, next_frame_number: int, has_gap: bool = False
     ) -> None:
-        ack = SyncAck(question, gap)
-        self.wire.send_frame(link, FrameKind.SYNC_ACK, expected, ack.encode())
+        ack = SyncAck(request_id, has_gap)
+        self.wire.send_frame(link, FrameKind.SYNC_ACK, next_frame_number, ack.encode())
 
     def on_snapshot_end(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a peer's SNAPSHOT_END frame, which ends the snapshot that this node is receiving.
@@ -310,49 +317,56 @@ class AntiEntropy:
         data. Otherwise it is aborted.
         """
         end = SnapshotEnd.decode(frame.body)
-        pull = self._matching_incoming(link, end.request_id)
+        pull = self._find_incoming_snapshot(link, end.request_id)
         if pull is None:
-            if self._last_completed == (link.peer, end.request_id):  # our final SYNC_ACK was lost
+            if self._last_completed_request == (
+                link.peer,
+                end.request_id,
+            ):  # our final SYNC_ACK was lost
                 self._send_sync_ack(link, end.request_id, frame.sequence)
             return
         if not pull.is_complete(frame.sequence, end):
-            self._abort_incoming(now, "its record count or digest does not match the received data")
+            self._abort_incoming_snapshot(
+                now, "its record count or digest does not match the received data"
+            )
         else:
             self._send_sync_ack(link, end.request_id, frame.sequence)
-            self._finish_incoming(link, pull, now)
+            self._finish_incoming_snapshot(link, pull, now)
 
-    def _finish_incoming(self, link: PeerLink, pull: IncomingSnapshot, now: int) -> None:
+    def _finish_incoming_snapshot(
+        self, link: PeerLink, snapshot: IncomingSnapshot, now: int
+    ) -> None:
         self.incoming = None
-        self._last_completed = (pull.source_node, pull.request_id)
+        self._last_completed_request = (snapshot.source_node, snapshot.request_id)
         # a change missed during the snapshot may not have been included in it
-        if not link.receiver.has_missed:
+        if not link.receiver.has_missed_changes:
             link.stall_reason = ""
             link.receiver.quarantined_version = 0
-            link.receiver.handle_event(LinkEvent.COMPARED)
+            link.receiver.handle_event(LinkEvent.SNAPSHOT_COMPLETED)
             link.receiver.resync_at = now + self.settings.timers.resync_interval_ms
-        link.owes_ack = True
+        link.is_ack_pending = True
         self.last_snapshot = {
-            "node": pull.source_node,
-            "records": pull.record_count,
-            "new": pull.changed_records,
+            "node": snapshot.source_node,
+            "records": snapshot.record_count,
+            "new": snapshot.changed_records,
             "at": now,
         }
         self.wire.counters["snapshots"] += 1
-        self.wire.counters["repaired"] += pull.changed_records
-        if pull.is_source_synced and not self.has_baseline:
+        self.wire.counters["repaired"] += snapshot.changed_records
+        if snapshot.is_source_synced and not self.has_baseline:
             self.declare_baseline(
-                f"by a snapshot of node {pull.source_node}, {pull.record_count} records"
+                f"by a snapshot of node {snapshot.source_node}, {snapshot.record_count} records"
             )
 
-    def on_peer_root_digest(self, link: PeerLink, root: int, now: int) -> None:
+    def on_peer_root_digest(self, link: PeerLink, root_digest: int, now: int) -> None:
         """Check whether a peer holds the same replicated data as this node.
 
-        `root` is the checksum over all of the peer's records, taken from its heartbeat. If it
-        equals the local checksum, nothing is missing, so the next snapshot request to that peer is
-        postponed.
+        `root_digest` is the checksum over all of the peer's records, taken from its heartbeat. If
+        it equals the local checksum, nothing is missing, so the next snapshot request to that peer
+        is postponed.
         """
-        if self.replication.are_digests_complete and root == self.replication.digests.root:
-            link.verified_at = now
+        if self.replication.are_digests_complete and root_digest == self.replication.digests.root:
+            link.digests_matched_at = now
             if link.receiver.quarantined_version:
                 link.receiver.quarantined_version = 0
                 link.stall_reason = ""
@@ -361,7 +375,7 @@ class AntiEntropy:
 
     # -- serving snapshots -------------------------------------------------------------------------
 
-    def on_sync_ask(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
+    def on_snapshot_request(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Handle a peer's request for a snapshot of this node's data (a SYNC_ASK frame).
 
         The snapshot is queued to start in the next event loop iteration. If this node is busy, it
@@ -378,19 +392,19 @@ class AntiEntropy:
         busy = self._queued_request is not None and self._queued_request[0] != link.peer
         if self.outgoing is not None or busy or not self.replication.are_digests_complete:
             self.deferred_peers[link.peer] = now + 2 * self.settings.timers.hello_retry_ms
-            body = SNAPSHOT_HEAD.pack(ask.request_id)
+            body = SNAPSHOT_HEADER_STRUCT.pack(ask.request_id)
             self.wire.send_frame(link, FrameKind.SYNC_LATER, 0, body)
             return
         self.deferred_peers.pop(link.peer, None)
         self._queued_request = (link.peer, ask)
 
-    def _begin_serving(self, now: int) -> None:
+    def _start_outgoing_snapshot(self, now: int) -> None:
         """Start sending the snapshot that a peer has requested.
 
         The start is delayed until this node's record checksums include all local changes, because
         the checksums decide which records are sent.
         """
-        if self._queued_request is None or not self.replication.is_drained:
+        if self._queued_request is None or not self.replication.are_digests_current:
             return
         peer, ask = self._queued_request
         self._queued_request = None
@@ -424,7 +438,7 @@ class AntiEntropy:
             serving.is_end_message_acked = serving.is_end_message_sent
 
     def _serve_snapshot(self, now: int) -> bool:
-        self._begin_serving(now)
+        self._start_outgoing_snapshot(now)
         serving = self.outgoing
         if serving is None:
             return False
@@ -447,7 +461,7 @@ class AntiEntropy:
             self.wire.send_frame(link, FrameKind.SNAPSHOT, number, body)
             serving.last_sent_at = now
         if serving.are_records_acked and not serving.is_end_message_sent:
-            self._send_end(link, serving)
+            self._send_snapshot_end(link, serving)
             serving.is_end_message_sent = True
             serving.last_sent_at = now
         if serving.is_end_message_acked:
@@ -460,16 +474,16 @@ class AntiEntropy:
             and len(serving.frames_in_flight) < self.settings.snapshot_window
         )
 
-    def _retransmit(self, link: PeerLink, serving: OutgoingSnapshot) -> None:
-        for number, body in serving.frames_in_flight:
+    def _retransmit(self, link: PeerLink, snapshot: OutgoingSnapshot) -> None:
+        for number, body in snapshot.frames_in_flight:
             self.wire.send_frame(link, FrameKind.SNAPSHOT, number, body)
-        if serving.are_records_acked:
-            self._send_end(link, serving)
+        if snapshot.are_records_acked:
+            self._send_snapshot_end(link, snapshot)
 
-    def _send_end(self, link: PeerLink, serving: OutgoingSnapshot) -> None:
-        assert serving.end_message is not None
+    def _send_snapshot_end(self, link: PeerLink, snapshot: OutgoingSnapshot) -> None:
+        assert snapshot.end_message is not None
         self.wire.send_frame(
-            link, FrameKind.SNAPSHOT_END, serving.next_frame_number, serving.end_message.encode()
+            link, FrameKind.SNAPSHOT_END, snapshot.next_frame_number, snapshot.end_message.encode()
         )
 
     def count_snapshots_to_serve(self, now: int) -> int:

@@ -21,8 +21,9 @@ if not cython.compiled:
 BacklogEntry = tuple[int, bytes]  # table, key
 
 ENTRY_HEADER_BYTES = 3
-_HEAD = bytes(ENTRY_HEADER_BYTES)
-PAGE_ENTRIES = 1_024  # entries per page (the last batch may exceed it); a page is searched linearly
+_EMPTY_ENTRY_HEADER = bytes(ENTRY_HEADER_BYTES)
+# entries per page (the last batch may exceed it); a page is searched linearly
+ENTRIES_PER_CHUNK = 1_024
 
 
 class ReplicationBacklog:
@@ -36,26 +37,29 @@ class ReplicationBacklog:
         self.capacity = capacity
         self.head = 0
         self.tail = 0  # the oldest position from which a peer can resume
-        self._pages: deque[bytearray] = deque()
-        self._starts: deque[int] = deque()  # the position of each page's first entry
+        self._entry_chunks: deque[bytearray] = deque()
+        self._chunk_start_positions: deque[int] = deque()  # the position of each page's first entry
 
-    def extend(self, notes: bytes, count: int) -> None:
+    def extend(self, encoded_entries: bytes, count: int) -> None:
         """Append `count` encoded keys of changed records to the replication backlog.
 
         The oldest entries are discarded when the capacity is exceeded.
         """
-        if not self._pages or self.head - self._starts[-1] >= PAGE_ENTRIES:
-            self._pages.append(bytearray())
-            self._starts.append(self.head)
-        self._pages[-1] += notes
+        if (
+            not self._entry_chunks
+            or self.head - self._chunk_start_positions[-1] >= ENTRIES_PER_CHUNK
+        ):
+            self._entry_chunks.append(bytearray())
+            self._chunk_start_positions.append(self.head)
+        self._entry_chunks[-1] += encoded_entries
         self.head += count
         self.tail = max(self.tail, self.head - self.capacity)
-        while len(self._starts) > 1 and self._starts[1] <= self.tail:
-            self._starts.popleft()
-            self._pages.popleft()
+        while len(self._chunk_start_positions) > 1 and self._chunk_start_positions[1] <= self.tail:
+            self._chunk_start_positions.popleft()
+            self._entry_chunks.popleft()
 
     def add(self, table: int, key: bytes) -> None:
-        """Append the entry for one changed record."""
+        """Append the table ID and key of one changed record to the replication backlog."""
         self.extend(encode_backlog_entry(table, key), 1)
 
     def mark_changes_lost(self) -> None:
@@ -75,44 +79,51 @@ class ReplicationBacklog:
             raise IndexError(f"position {position} has left the backlog")
         found: list[BacklogEntry] = []
         limit = min(limit, self.head - position)
-        number = bisect_right(self._starts, position) - 1
+        number = bisect_right(self._chunk_start_positions, position) - 1
         while len(found) < limit:
-            skipped = max(0, position - self._starts[number])
-            found += decode_backlog_entries(bytes(self._pages[number]), skipped, limit - len(found))
+            skipped = max(0, position - self._chunk_start_positions[number])
+            found += decode_backlog_entries(
+                bytes(self._entry_chunks[number]), skipped, limit - len(found)
+            )
             number += 1
         return found
 
 
 def encode_backlog_entry(table: int, key: bytes) -> bytes:
-    """Return the encoded backlog entry for a table and key."""
+    """Encode a changed record's table ID and key as an entry for the replication backlog."""
     draft = BytesBuilder()
     append_backlog_entry(draft, table, key)
     return draft.to_bytes()
 
 
-def append_backlog_entry(to: BytesBuilder, table: int, key: bytes) -> int:
-    """Append an encoded backlog entry to the buffer `to`."""
-    at = to.used
-    to.add(_HEAD)
-    p = to.buffer
+def append_backlog_entry(buffer: BytesBuilder, table: int, key: bytes) -> int:
+    """Append an encoded backlog entry to the buffer `buffer`."""
+    at = buffer.used
+    buffer.add(_EMPTY_ENTRY_HEADER)
+    p = buffer.buffer
     p[at] = table
     put_u16(p, at + 1, len(key))
-    to.add(key)
+    buffer.add(key)
     return 0
 
 
-def decode_backlog_entries(notes: bytes, skipped: int, limit: int) -> list[BacklogEntry]:
-    """Decode up to `limit` backlog entries, skipping the first `skipped`."""
-    p = notes
-    size = len(notes)
+def decode_backlog_entries(
+    encoded_entries: bytes, skip_count: int, limit: int
+) -> list[BacklogEntry]:
+    """Decode up to `limit` (table, key) entries of the replication backlog.
+
+    The first `skip_count` entries are skipped.
+    """
+    p = encoded_entries
+    size = len(encoded_entries)
     at = 0
     found: list[BacklogEntry] = []
     while at < size and len(found) < limit:
         key_at = at + ENTRY_HEADER_BYTES
         end = key_at + get_u16(p, at + 1)
-        if skipped:
-            skipped -= 1
+        if skip_count:
+            skip_count -= 1
         else:
-            found.append((p[at], notes[key_at:end]))
+            found.append((p[at], encoded_entries[key_at:end]))
         at = end
     return found

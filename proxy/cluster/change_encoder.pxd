@@ -7,9 +7,9 @@ from proxy.cluster.frames cimport append_frame_record
 from proxy.shm.packed cimport put_u32, put_u64
 from proxy.sip.draft cimport BytesBuilder
 
-cdef Py_ssize_t _COUNT_AT, _BATCH_RECORDS, _BATCH_BYTES
-cdef int _SAME_REST
-cdef bytes _HEAD
+cdef Py_ssize_t _RECORD_COUNT_OFFSET, _MAX_BATCH_RECORDS, _BATCH_BYTES
+cdef int _SAME_STATIC_PART
+cdef bytes _EMPTY_BATCH_HEADER
 
 
 @cython.final
@@ -19,16 +19,16 @@ cdef class ChangeEncoder:
     cdef readonly AntiEntropyDigests digests
     cdef dict codecs
     cdef set disabled
-    cdef BytesBuilder _notes, _batch
-    cdef long long _after
-    cdef unsigned int _records, _delta_count, _table
-    cdef RecordCodec _form
+    cdef BytesBuilder _backlog_entries, _batch
+    cdef long long _batch_start_position
+    cdef unsigned int _batch_record_count, _delta_count, _table
+    cdef RecordCodec _codec
     cdef bytes _key
     cdef unsigned long long _key_hash
 
-    cpdef begin_iteration(self, long long start)
+    cpdef begin_iteration(self, long long backlog_position)
     cpdef int select_record(self, unsigned int table, bytes key) except -1
-    @cython.locals(form=RecordCodec, rest="unsigned long long", found=int)
+    @cython.locals(codec=RecordCodec, static_hash="unsigned long long", change_kind=int)
     cpdef int add_record_state(self, bytes body) except -1
     cdef int _append_change(self, bytes body) except -1
     cpdef bytes finish_iteration(self)

@@ -24,10 +24,10 @@ if not cython.compiled:
 # end position, body, CRC-32, record count, delta record count
 Batch = tuple[int, bytes, int, int, int]
 
-_HEAD = bytes(12)  # batch header: the preceding position and the record count
-_COUNT_AT = 8
-_SAME_REST = SAME_STATIC_PART
-_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
+_EMPTY_BATCH_HEADER = bytes(12)  # batch header: the preceding position and the record count
+_RECORD_COUNT_OFFSET = 8
+_SAME_STATIC_PART = SAME_STATIC_PART
+_MAX_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
 _BATCH_BYTES = bounds.BATCH_BYTES
 
 
@@ -47,23 +47,26 @@ class ChangeEncoder:
         self.batches: dict[int, Batch] = {}
         self.count = 0  # number of changes
         self.start = 0  # backlog position of the first change
-        self._notes = BytesBuilder()
+        self._backlog_entries = BytesBuilder()
         self._batch = BytesBuilder()
-        self._after = self._records = self._delta_count = 0  # state of the open batch
-        self._form: RecordCodec | None = None
+        self._batch_start_position = self._batch_record_count = self._delta_count = (
+            0  # state of the open batch
+        )
+        self._codec: RecordCodec | None = None
         self._table = 0
         self._key = b""
         self._key_hash = 0
 
-    def begin_iteration(self, start: int) -> None:
+    def begin_iteration(self, backlog_position: int) -> None:
         """Start collecting the local changes of one event loop iteration.
 
-        `start` is the position in the replication backlog that the first change will get.
+        `backlog_position` is the position in the replication backlog that the first change will
+        get.
         """
         self.batches.clear()
-        self._notes.reset()
+        self._backlog_entries.reset()
         self.count = 0
-        self.start = start
+        self.start = backlog_position
         self._open_batch()
 
     def select_record(self, table: int, key: bytes) -> int:
@@ -72,8 +75,8 @@ class ChangeEncoder:
         The record's digest entry is prefetched into the CPU cache while the calling code reads the
         record's body.
         """
-        if self._form is None or table != self._table:
-            self._form = self.codecs[table]
+        if self._codec is None or table != self._table:
+            self._codec = self.codecs[table]
             self._table = table
         self._key = key
         self._key_hash = hash_bytes(key, table)
@@ -87,32 +90,32 @@ class ChangeEncoder:
         checksum is updated in either case. Expiry is not replicated, because each node expires
         records by its own clock.
         """
-        form = self._form
-        assert form is not None
+        codec = self._codec
+        assert codec is not None
         if body is None:
             self.digests.update_by_hash(self._key_hash, 0, 0, 0)
             return 0
-        form.compute_fingerprints(body)
-        rest = form.hash_static_part(body)
-        found = self.digests.update_by_hash(
-            self._key_hash, form.live_fingerprint, form.dead_fingerprint, rest
+        codec.compute_fingerprints(body)
+        static_hash = codec.hash_static_part(body)
+        change_kind = self.digests.update_by_hash(
+            self._key_hash, codec.live_fingerprint, codec.dead_fingerprint, static_hash
         )
-        if found == _SAME_REST:
+        if change_kind == _SAME_STATIC_PART:
             # count it before the batch can be closed
             self._delta_count += self._table not in self.disabled
-            self._append_change(form.encode_delta(body, rest))
-        elif found:
+            self._append_change(codec.encode_delta(body, static_hash))
+        elif change_kind:
             self._append_change(body)
         return 0
 
     def _append_change(self, body: bytes) -> int:
-        append_backlog_entry(self._notes, self._table, self._key)
+        append_backlog_entry(self._backlog_entries, self._table, self._key)
         self.count += 1
         if self._table not in self.disabled:
             append_frame_record(self._batch, self._table, self._key, body)
-            self._records += 1
+            self._batch_record_count += 1
         if (
-            self.start + self.count - self._after == _BATCH_RECORDS
+            self.start + self.count - self._batch_start_position == _MAX_BATCH_RECORDS
             or self._batch.used >= _BATCH_BYTES
         ):
             self._close_batch()
@@ -123,24 +126,30 @@ class ChangeEncoder:
 
         Return the encoded keys of all changed records, to be appended to the replication backlog.
         """
-        if self.start + self.count > self._after:
+        if self.start + self.count > self._batch_start_position:
             self._close_batch()
-        return self._notes.to_bytes()
+        return self._backlog_entries.to_bytes()
 
     def _open_batch(self) -> int:
-        self._after = self.start + self.count
-        self._records = self._delta_count = 0
+        self._batch_start_position = self.start + self.count
+        self._batch_record_count = self._delta_count = 0
         self._batch.reset()
-        self._batch.add(_HEAD)
+        self._batch.add(_EMPTY_BATCH_HEADER)
         return 0
 
     def _close_batch(self) -> int:
-        """Finish the open batch, store it in `batches` and open the next one."""
+        """Finish the current batch of changed records, queue it and start a new one."""
         upto = self.start + self.count
         p = self._batch.buffer
-        put_u64(p, 0, self._after)
-        put_u32(p, _COUNT_AT, self._records)
+        put_u64(p, 0, self._batch_start_position)
+        put_u32(p, _RECORD_COUNT_OFFSET, self._batch_record_count)
         body = self._batch.to_bytes()
-        self.batches[self._after] = (upto, body, crc32(body), self._records, self._delta_count)
+        self.batches[self._batch_start_position] = (
+            upto,
+            body,
+            crc32(body),
+            self._batch_record_count,
+            self._delta_count,
+        )
         self._open_batch()
         return 0

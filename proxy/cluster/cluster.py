@@ -31,10 +31,10 @@ from proxy.errors import BadFrame
 from proxy.limits import bounds
 from proxy.versions.hlc import HybridClock
 
-Handler = Callable[[PeerLink, Frame, int, int], None]
-SWEEP_MS = 1_000
+FrameHandler = Callable[[PeerLink, Frame, int, int], None]
+SWEEP_INTERVAL_MS = 1_000
 # the heartbeat fields that describe the node's state
-HEARTBEAT_STATE = slice(*map(ClusterHeartbeat._fields.index, ("has_baseline", "steady_ms")))
+HEARTBEAT_STATE_FIELDS = slice(*map(ClusterHeartbeat._fields.index, ("has_baseline", "steady_ms")))
 LINK_CHECK_INTERVAL_MS = 50  # interval for checking links and snapshots while there is activity
 # The most common frames, which trigger no link check. The heartbeat handler schedules one if
 # needed.
@@ -79,20 +79,20 @@ class Cluster:
         self.is_idle = False  # at the last check, only heartbeats were due
         self._heartbeat_sequence = 0
         self._counts_sequence = 0
-        self._link_check_at = self._heartbeat_at = -1
+        self._link_check_at = self._next_heartbeat_at = -1
         # Heartbeat interval while idle. At least four heartbeats fit into the failure timeout.
         self._idle_heartbeat_ms = max(
             pace.heartbeat_ms, min(3 * pace.heartbeat_ms // 2, pace.failure_timeout_ms // 4)
         )
         self._heartbeat_delay_ms = 0  # extra delay of the next heartbeat, to coincide with a peer's
-        self._counts_at = self._refresh_at = self._sweep_at = -1
-        self._handlers: dict[int, Handler] = {
+        self._next_counts_report_at = self._next_counts_refresh_at = self._next_sweep_at = -1
+        self._handlers: dict[int, FrameHandler] = {
             FrameKind.HELLO: self.replication.on_hello,
             FrameKind.WELCOME: self.replication.on_welcome,
             FrameKind.DATA: self.replication.on_data,
             FrameKind.ACK: self.replication.on_ack,
-            FrameKind.SYNC_ASK: self.anti_entropy.on_sync_ask,
-            FrameKind.SYNC_LATER: self.anti_entropy.on_sync_later,
+            FrameKind.SYNC_ASK: self.anti_entropy.on_snapshot_request,
+            FrameKind.SYNC_LATER: self.anti_entropy.on_snapshot_deferred,
             FrameKind.SNAPSHOT: self.anti_entropy.on_snapshot,
             FrameKind.SNAPSHOT_END: self.anti_entropy.on_snapshot_end,
             FrameKind.SYNC_ACK: self.anti_entropy.on_sync_ack,
@@ -103,7 +103,7 @@ class Cluster:
             FrameKind.ALLOT: self.quotas.on_quota_assignment,
         }
 
-    def register_frame_handler(self, kind: FrameKind, handler: Handler) -> None:
+    def register_frame_handler(self, kind: FrameKind, handler: FrameHandler) -> None:
         """Register a handler for the frames of one kind."""
         self._handlers[kind] = handler
 
@@ -164,12 +164,14 @@ class Cluster:
         following.position = 0
         following.hello_retry_at = 0
         following.quarantined_version = 0
-        following.handle_event(LinkEvent.REBORN)
+        following.handle_event(LinkEvent.PEER_RESTARTED)
         link.sender.stop_sending()
-        link.owes_ack = link.has_gap = False
+        link.is_ack_pending = link.has_gap = False
         self.anti_entropy.abort_snapshots_with_peer(link.peer)
         self.quotas.on_peer_restart(link.peer)
-        self._counts_at = self._refresh_at = -1  # the peer has lost the counts sent earlier
+        self._next_counts_report_at = (
+            self._next_counts_refresh_at
+        ) = -1  # the peer has lost the counts sent earlier
 
     def drain_outbox(self) -> list[tuple[int, int, bytes]]:
         """Return and clear the outgoing frames, as (next hop, channel, frame) tuples."""
@@ -198,9 +200,9 @@ class Cluster:
             gives = self.enabled and self.anti_entropy.tick(now)
             self._link_check_at = now if gives else self._next_link_check(now)
             more |= gives
-        if now >= self._heartbeat_at:
+        if now >= self._next_heartbeat_at:
             self._send_heartbeat(now, wall)
-        if now >= self._counts_at:
+        if now >= self._next_counts_report_at:
             self._send_counts(now)
         if now >= self.quotas.next_tick_at:
             self.quotas.tick(now)
@@ -220,13 +222,13 @@ class Cluster:
         ]
         wanted = [at for at in silences if at > now]
         wanted += [link.receiver.resync_at for link in self.links.values() if link.next_hop]
-        return max(now + LINK_CHECK_INTERVAL_MS, min(wanted, default=now + SWEEP_MS))
+        return max(now + LINK_CHECK_INTERVAL_MS, min(wanted, default=now + SWEEP_INTERVAL_MS))
 
     def _has_nothing_to_do(self) -> bool:
         """Return True if replication is idle, so that only heartbeats must be sent for now."""
         return (
             self.anti_entropy.is_idle
-            and self.replication.is_drained
+            and self.replication.are_digests_current
             and not self.quotas.local_quotas
             and all(link.is_idle for link in self.links.values())
         )
@@ -239,7 +241,7 @@ class Cluster:
         if self.replication.has_sendable_changes():
             return -1
         # quotas are processed together with counts
-        return min(self._link_check_at, self._heartbeat_at, self._counts_at)
+        return min(self._link_check_at, self._next_heartbeat_at, self._next_counts_report_at)
 
     def _check_link(self, link: PeerLink, now: int, wall: int) -> None:
         """Update the route to a peer, which is direct or through another node.
@@ -256,7 +258,9 @@ class Cluster:
         if hop and following.state == LinkState.DOWN:
             following.handle_event(LinkEvent.UP)
             following.hello_retry_at = link.unanswered_requests = 0
-            self._counts_at = self._refresh_at = -1  # the peer has not received our counts
+            self._next_counts_report_at = (
+                self._next_counts_refresh_at
+            ) = -1  # the peer has not received our counts
             self.wire.log_event("node up", f"node {link.peer}")
         elif not hop and following.state != LinkState.DOWN:
             following.handle_event(LinkEvent.LOST)
@@ -271,12 +275,12 @@ class Cluster:
 
     def _send_heartbeat(self, now: int, wall: int) -> None:
         beat_ms = self._idle_heartbeat_ms if self.is_idle else self.settings.timers.heartbeat_ms
-        self._heartbeat_at = now + beat_ms + self._heartbeat_delay_ms
+        self._next_heartbeat_at = now + beat_ms + self._heartbeat_delay_ms
         self._heartbeat_delay_ms = 0
         self._heartbeat_sequence += 1
         beat = ClusterHeartbeat(
             wall,
-            self.replication.stable_ms,
+            self.replication.replicated_until_ms,
             self.replication.digests.root,
             self.replication.backlog.head,
             self.anti_entropy.has_baseline,
@@ -292,19 +296,19 @@ class Cluster:
     def _on_heartbeat(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         beat = ClusterHeartbeat.decode(frame.body)
         before = self.membership.peers[link.peer].last_heartbeat
-        if before is None or beat[HEARTBEAT_STATE] != before[HEARTBEAT_STATE]:
+        if before is None or beat[HEARTBEAT_STATE_FIELDS] != before[HEARTBEAT_STATE_FIELDS]:
             self._link_check_at = -1
         if not self.membership.is_peer_alive(link.peer, now):
             # the peer may not have noticed the outage, so its state can be unchanged
             self._link_check_at = -1
-            self._heartbeat_at = now  # confirm two-way connectivity at once
+            self._next_heartbeat_at = now  # confirm two-way connectivity at once
         elif (
             self.is_idle
-            and self._heartbeat_at - now
+            and self._next_heartbeat_at - now
             < self._idle_heartbeat_ms - self.settings.timers.heartbeat_ms // 2
         ):
             # align our heartbeats with the peer's to save a wake-up
-            self._heartbeat_at = self._counts_at = now
+            self._next_heartbeat_at = self._next_counts_report_at = now
             self._heartbeat_delay_ms = self.settings.timers.heartbeat_ms // 8
         self.membership.on_heartbeat(link.peer, frame.epoch, beat, now, wall)
         if self.enabled:
@@ -350,18 +354,20 @@ class Cluster:
 
     def _announce_tags(self, now: int, text: str) -> None:
         self.wire.log_event("sharing tag changed", text)
-        self._heartbeat_at = now  # announce it at the next tick
+        self._next_heartbeat_at = now  # announce it at the next tick
 
     def _send_counts(self, now: int) -> None:
         pace = self.settings.timers
-        self._counts_at = now + pace.counts_interval_ms
+        self._next_counts_report_at = now + pace.counts_interval_ms
         if self.is_idle and not self.counts.local_counts:
-            self._counts_at = max(self._counts_at, self._heartbeat_at)  # send both in one wake-up
-        if now >= self._sweep_at:
-            self._sweep_at = now + SWEEP_MS
+            self._next_counts_report_at = max(
+                self._next_counts_report_at, self._next_heartbeat_at
+            )  # send both in one wake-up
+        if now >= self._next_sweep_at:
+            self._next_sweep_at = now + SWEEP_INTERVAL_MS
             self.counts.expire_peer_counts(now)
-        if now >= self._refresh_at:
-            self._refresh_at = now + pace.counts_refresh_ms
+        if now >= self._next_counts_refresh_at:
+            self._next_counts_refresh_at = now + pace.counts_refresh_ms
             told = self.counts.drain_all_local_counts()
         else:
             told = self.counts.drain_changed_counts()
@@ -390,14 +396,14 @@ class Cluster:
         for peer in peers:
             if peer not in self.links:
                 self.links[peer] = PeerLink(peer, self.settings.timers, self.settings.window)
-        self._link_check_at = self._heartbeat_at = -1
+        self._link_check_at = self._next_heartbeat_at = -1
 
     def resync_now(self, now: int) -> bool:
         """Resynchronize with all reachable peers (ul_cluster_sync); return False if none."""
         reached = False
         for link in self.links.values():
             if link.receiver.accepts_changes:
-                link.receiver.handle_event(LinkEvent.MISSED)
+                link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
                 link.receiver.resync_at = now
                 reached = True
         self._link_check_at = -1
@@ -406,7 +412,7 @@ class Cluster:
     def set_enabled(self, enabled: bool) -> None:
         """Enable or disable this node's participation in the cluster (clusterer_set_status)."""
         self.enabled = enabled
-        self._link_check_at = self._heartbeat_at = -1
+        self._link_check_at = self._next_heartbeat_at = -1
 
     def set_seed(self, seed: bool) -> None:
         """Set whether this node is a seed, which may declare its own data complete at startup.

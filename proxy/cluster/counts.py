@@ -38,14 +38,14 @@ class ClusterWideCounts:
         self.expire_ms = expire_ms
         self.local_counts: dict[CountKey, int] = {}
         self.disabled: set[int] = set()  # kinds disabled by an operator
-        self._changed: dict[CountKey, int] = {}
+        self._changed_local_counts: dict[CountKey, int] = {}
         # counts that fell to zero; sent once more in case a frame is lost
-        self._zeroed: set[CountKey] = set()
-        self._slots: dict[int, _PeerCounts] = {}
+        self._zeroed_local_counts: set[CountKey] = set()
+        self._counts_by_peer: dict[int, _PeerCounts] = {}
         # Peer counts received since the last poll, in order: changed values, and unchanged
         # refreshes.
-        self._updates: dict[PeerCountKey, None] = {}
-        self._refreshes: dict[PeerCountKey, None] = {}
+        self._changed_peer_counts: dict[PeerCountKey, None] = {}
+        self._refreshed_peer_counts: dict[PeerCountKey, None] = {}
 
     def set_local_count(self, kind: int, name: bytes, count: int) -> None:
         """Set this node's value of a dialog profile count or rate-limit count."""
@@ -59,16 +59,16 @@ class ClusterWideCounts:
             self.local_counts[kind, name] = count
         else:
             self.local_counts.pop((kind, name), None)
-            self._zeroed.add((kind, name))
-        self._changed[kind, name] = count
+            self._zeroed_local_counts.add((kind, name))
+        self._changed_local_counts[kind, name] = count
 
     def drain_changed_counts(self) -> list[tuple[int, bytes, int]]:
         """Return this node's changed dialog profile and rate-limit counts, to be sent to the peers.
 
         Each entry is (kind, name, count). A change is returned only once.
         """
-        found = [(kind, name, count) for (kind, name), count in self._changed.items()]
-        self._changed.clear()
+        found = [(kind, name, count) for (kind, name), count in self._changed_local_counts.items()]
+        self._changed_local_counts.clear()
         return found
 
     def drain_all_local_counts(self) -> list[tuple[int, bytes, int]]:
@@ -77,38 +77,40 @@ class ClusterWideCounts:
         Each entry is (kind, name, count). Counts that have fallen to zero since this method last
         ran are included.
         """
-        told = {**dict.fromkeys(self._zeroed, 0), **self.local_counts}
-        self._changed.clear()
-        self._zeroed.clear()
-        return [(kind, name, count) for (kind, name), count in told.items()]
+        counts = {**dict.fromkeys(self._zeroed_local_counts, 0), **self.local_counts}
+        self._changed_local_counts.clear()
+        self._zeroed_local_counts.clear()
+        return [(kind, name, count) for (kind, name), count in counts.items()]
 
     def on_peer_counts(
-        self, node: int, epoch: int, stamp: int, told: list[tuple[int, bytes, int]], now: int
+        self, node: int, epoch: int, sequence: int, counts: list[tuple[int, bytes, int]], now: int
     ) -> int:
         """Store the dialog profile and rate-limit counts received from a peer.
 
-        `epoch` identifies the peer's process run, and `stamp` is the sequence number of the report;
-        a higher one is newer. Return the number of counts dropped because the per-node limit was
-        reached.
+        `epoch` identifies the peer's process run, and `sequence` is the sequence number of the
+        report; a higher one is newer. Return the number of counts dropped because the per-node
+        limit was reached.
         """
-        slot, refused = self._slots.setdefault(node, _PeerCounts(epoch)), 0
-        if epoch < slot.epoch:
+        peer_counts, refused = self._counts_by_peer.setdefault(node, _PeerCounts(epoch)), 0
+        if epoch < peer_counts.epoch:
             return 0
-        if epoch > slot.epoch:
-            slot.epoch = epoch
+        if epoch > peer_counts.epoch:
+            peer_counts.epoch = epoch
             self.drop_node_counts(node)
-        for kind, name, count in told:
+        for kind, name, count in counts:
             if kind in self.disabled:
                 continue
-            old = slot.counts.get((kind, name))
-            if old is not None and old[1] >= stamp:
+            old = peer_counts.counts.get((kind, name))
+            if old is not None and old[1] >= sequence:
                 continue
-            if old is None and len(slot.counts) >= bounds.COUNTS_PER_NODE:
+            if old is None and len(peer_counts.counts) >= bounds.COUNTS_PER_NODE:
                 refused += 1
                 continue
-            slot.counts[kind, name] = (count, stamp, now)
+            peer_counts.counts[kind, name] = (count, sequence, now)
             same = old is not None and old[0] == count
-            (self._refreshes if same else self._updates)[node, kind, name] = None
+            (self._refreshed_peer_counts if same else self._changed_peer_counts)[
+                node, kind, name
+            ] = None
         return refused
 
     def set_enabled(self, kind: int, enabled: bool) -> None:
@@ -122,25 +124,27 @@ class ClusterWideCounts:
         self.disabled.add(kind)
         for known, name in list(self.local_counts):
             self.set_local_count(known, name, self.local_counts[known, name])
-        for node, slot in self._slots.items():
-            self._forget(node, [told for told in slot.counts if told[0] == kind])
+        for node, peer_counts in self._counts_by_peer.items():
+            self._drop_peer_counts(node, [key for key in peer_counts.counts if key[0] == kind])
 
     def drop_node_counts(self, node: int) -> None:
         """Discard a node's counts because it has left or another node now handles its calls."""
-        if node in self._slots:
-            self._forget(node, list(self._slots[node].counts))
+        if node in self._counts_by_peer:
+            self._drop_peer_counts(node, list(self._counts_by_peer[node].counts))
 
     def expire_peer_counts(self, now: int) -> None:
         """Discard the peer counts that were not refreshed in time."""
-        for node, slot in self._slots.items():
-            over = [n for n, told in slot.counts.items() if now - told[2] >= self.expire_ms]
-            self._forget(node, over)
+        for node, peer_counts in self._counts_by_peer.items():
+            expired = [
+                n for n, entry in peer_counts.counts.items() if now - entry[2] >= self.expire_ms
+            ]
+            self._drop_peer_counts(node, expired)
 
-    def _forget(self, node: int, names: list[CountKey]) -> None:
-        counts = self._slots[node].counts
+    def _drop_peer_counts(self, node: int, names: list[CountKey]) -> None:
+        counts = self._counts_by_peer[node].counts
         for kind, name in names:
             del counts[kind, name]
-            self._updates[node, kind, name] = None
+            self._changed_peer_counts[node, kind, name] = None
 
     def drain_peer_updates(self, limit: int, now: int) -> list[tuple[int, int, bytes, int]]:
         """Return up to `limit` counts received from peers that have not been returned yet.
@@ -149,19 +153,19 @@ class ClusterWideCounts:
         were only refreshed.
         """
         found: list[tuple[int, int, bytes, int]] = []
-        for news in (self._updates, self._refreshes):
-            for told in list(islice(news, limit - len(found))):
-                del news[told]
-                found.append((*told, self.peer_count(*told, now)))
+        for pending in (self._changed_peer_counts, self._refreshed_peer_counts):
+            for key in list(islice(pending, limit - len(found))):
+                del pending[key]
+                found.append((*key, self.peer_count(*key, now)))
         return found
 
     def peer_count(self, node: int, kind: int, name: bytes, now: int) -> int:
         """Return a peer's dialog profile or rate-limit count; 0 if unknown or expired."""
-        slot = self._slots.get(node)
-        told = slot.counts.get((kind, name)) if slot is not None else None
-        return told[0] if told is not None and now - told[2] < self.expire_ms else 0
+        peer_counts = self._counts_by_peer.get(node)
+        entry = peer_counts.counts.get((kind, name)) if peer_counts is not None else None
+        return entry[0] if entry is not None and now - entry[2] < self.expire_ms else 0
 
     def cluster_total(self, kind: int, name: bytes, now: int) -> int:
         """Return the sum of a dialog profile or rate-limit count over this node and all peers."""
-        peers = sum(self.peer_count(node, kind, name, now) for node in self._slots)
+        peers = sum(self.peer_count(node, kind, name, now) for node in self._counts_by_peer)
         return self.local_counts.get((kind, name), 0) + peers

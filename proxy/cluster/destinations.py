@@ -27,7 +27,7 @@ SITE_RECORD: Final = b"site"  # per node: the name of its site
 
 MAX_COMMIT_ATTEMPTS: Final = 64
 SCAN_BATCH_SIZE: Final = 500
-TOMBSTONE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
+MIN_TOMBSTONE_AGE_S: Final = 600  # minimum age of a tombstone before it is considered for removal
 NEVER: Final = 0xFFFF_FFFF_FFFF_FFFF
 CODEC: Final = merge.WholeRecordCodec()
 
@@ -54,19 +54,20 @@ class GatewayStateStore:
         self.node = node
         self.clock = clock
 
-    def write_state(self, kind: bytes, about: bytes, payload: bytes, now_ms: int) -> bool:
+    def write_state(self, kind: bytes, subject: bytes, payload: bytes, now_ms: int) -> bool:
         """Write a piece of replicated gateway state, such as a gateway's health.
 
-        `kind` is the type of state and `about` names the gateway or node that it describes. Return
-        False if the record already had this value. If `TableFull` is raised, nothing has changed.
+        `kind` is the type of state and `subject` names the gateway or node that it describes.
+        Return False if the record already had this value. If `TableFull` is raised, nothing has
+        changed.
         """
         return self._write(
-            state_record_key(kind, about), payload[: bounds.DESTINATION_REASON_BYTES], now_ms
+            state_record_key(kind, subject), payload[: bounds.DESTINATION_REASON_BYTES], now_ms
         )
 
-    def remove_state(self, kind: bytes, about: bytes, now_ms: int) -> bool:
+    def remove_state(self, kind: bytes, subject: bytes, now_ms: int) -> bool:
         """Replace a state record with a tombstone; return False if there was no record."""
-        return self._write(state_record_key(kind, about), None, now_ms)
+        return self._write(state_record_key(kind, subject), None, now_ms)
 
     def get(self, kind: bytes, about: bytes) -> GatewayStateRecord | None:
         """Return a piece of replicated gateway state, or None if it is not stored.
@@ -109,9 +110,9 @@ class GatewayStateStore:
         raise LockTimeout(f"too many concurrent changes to the state of {key!r}")
 
 
-def state_record_key(kind: bytes, about: bytes) -> bytes:
+def state_record_key(kind: bytes, subject: bytes) -> bytes:
     """Return the table key of a gateway state record."""
-    return kind + b"\0" + about[: bounds.DESTINATION_URI_BYTES]
+    return kind + b"\0" + subject[: bounds.DESTINATION_URI_BYTES]
 
 
 def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
@@ -119,24 +120,24 @@ def decode_state_record(key: bytes, body: bytes) -> GatewayStateRecord | None:
     payload = merge.extract_record_payload(body) if CODEC.is_valid_body(body) else None
     if payload is None:
         return None
-    version, origin, _, _, _ = merge.HEAD.unpack_from(body)
+    version, origin, _, _, _ = merge.RECORD_HEADER_STRUCT.unpack_from(body)
     return GatewayStateRecord(tuple(key.split(b"\0")[1:]), payload, origin, version)
 
 
 def commit_state_record(
-    table: DestinationTable, key: bytes, stamp: int, body: bytes | None
+    table: DestinationTable, key: bytes, change_stamp: int, body: bytes | None
 ) -> bool:
     """Replace a gateway state record with `body`, or delete it if `body` is None.
 
-    `stamp` is the change stamp obtained when the record was read. Return False without writing if
-    another process has changed the record since (see `SharedHashTable.commit`).
+    `change_stamp` is the change stamp obtained when the record was read. Return False without
+    writing if another process has changed the record since (see `SharedHashTable.commit`).
     """
     if body is None:
-        return table.commit(key, stamp, None, 0, 0)
+        return table.commit(key, change_stamp, None, 0, 0)
     if merge.extract_record_payload(body) is not None:
-        return table.commit(key, stamp, body, NEVER, 1)
-    due = (CODEC.highest_version(body) >> 16) // 1_000 + TOMBSTONE_S
-    return table.commit(key, stamp, body, due, 0)
+        return table.commit(key, change_stamp, body, NEVER, 1)
+    due = (CODEC.highest_version(body) >> 16) // 1_000 + MIN_TOMBSTONE_AGE_S
+    return table.commit(key, change_stamp, body, due, 0)
 
 
 def sweep_tombstones(table: DestinationTable, now_s: int, before: int) -> int:

@@ -9,26 +9,27 @@ cdef unsigned int _BUCKET_MASK
 cdef int _CHANGED, _SAME_STATIC_PART
 cdef unsigned long long _U64_MASK
 
-cpdef unsigned long long hash_bytes(bytes data, unsigned long long start) except? 0
+cpdef unsigned long long hash_bytes(bytes data, unsigned long long seed) except? 0
 cpdef unsigned long long part_fingerprint(
     unsigned long long identity, unsigned long long version, unsigned long long origin
 ) noexcept
 cpdef int digest_bucket_index(unsigned int table, bytes key) except -1
 cpdef unsigned long long _record_checksum(
-    unsigned long long key_hash, unsigned long long live, unsigned long long dead
+    unsigned long long key_hash, unsigned long long live_hash, unsigned long long tombstone_hash
 ) noexcept
 
 
 @cython.final
 cdef class AntiEntropyDigests:
-    cdef bytearray _sums
+    cdef bytearray _bucket_checksums
     cdef readonly unsigned long long root
-    cdef FingerprintTable _live
-    cdef dict _dead
+    cdef FingerprintTable _live_fingerprints
+    cdef dict _tombstone_fingerprints
 
     cpdef int update_record(
-        self, unsigned int table, bytes key, unsigned long long live, unsigned long long dead,
-        unsigned long long rest=*
+        self, unsigned int table, bytes key, unsigned long long live_hash,
+        unsigned long long tombstone_hash,
+        unsigned long long static_hash=*
     ) except -1
     cpdef int prefetch(self, unsigned long long name) except -1
     @cython.locals(record=tuple, table="unsigned int", key=bytes)
@@ -36,15 +37,16 @@ cdef class AntiEntropyDigests:
     @cython.locals(old_live="unsigned long long", stamps=FingerprintTable,
                    old_dead="unsigned long long",
                    change="unsigned long long", at=Py_ssize_t, p="unsigned char *", found=int)
-    cpdef int update_by_hash(self, unsigned long long name, unsigned long long live,
-        unsigned long long dead,
-                  unsigned long long rest) except -1
+    cpdef int update_by_hash(self, unsigned long long key_hash, unsigned long long live_hash,
+        unsigned long long tombstone_hash,
+                  unsigned long long static_hash) except -1
     @cython.locals(name="unsigned long long")
-    cpdef bint is_record_unchanged(self, unsigned int table, bytes key, unsigned long long live,
-                     unsigned long long dead) except -1
+    cpdef bint is_record_unchanged(self, unsigned int table, bytes key,
+        unsigned long long live_hash,
+                     unsigned long long tombstone_hash) except -1
     @cython.locals(record=tuple, table=int, key=bytes, body=bytes, form=RecordCodec)
-    cpdef update_records(self, dict forms, list records)
+    cpdef update_records(self, dict codecs, list records)
     @cython.locals(p="const unsigned char *", q="const unsigned char *", found=bytearray,
                    to="unsigned char *", bucket=Py_ssize_t)
-    cpdef bytes differing_buckets(self, bytes sums)
+    cpdef bytes differing_buckets(self, bytes peer_checksums)
     cpdef clear(self)

@@ -53,16 +53,20 @@ _BUCKET_MASK = BUCKETS - 1
 _U64_MASK = 0xFFFFFFFFFFFFFFFF  # a literal this large would be compiled to a Python int
 
 
-def hash_bytes(data: bytes, start: int) -> int:
-    """Return the mixed FNV-1a hash of `data`, seeded with `start`.
+def hash_bytes(data: bytes, seed: int) -> int:
+    """Return the mixed FNV-1a hash of `data`, seeded with `seed`.
 
     The seed is mixed first, because FNV would otherwise treat it like a change of the first byte.
     """
-    return mix64(fnv1a(data, mix64(start)))
+    return mix64(fnv1a(data, mix64(seed)))
 
 
 def part_fingerprint(identity: int, version: int, origin: int) -> int:
-    """Return the 64-bit fingerprint of one part of a record, which changes with its version."""
+    """Return a 64-bit hash of one part of a replicated record, such as one binding of an AoR.
+
+    The hash changes whenever the part gets a new version, so nodes can use it to compare their
+    data.
+    """
     return mix64(mix64(version ^ identity) ^ origin ^ identity)
 
 
@@ -71,9 +75,9 @@ def digest_bucket_index(table: int, key: bytes) -> int:
     return hash_bytes(key, table) & _BUCKET_MASK
 
 
-def _record_checksum(key_hash: int, live: int, dead: int) -> int:
+def _record_checksum(key_hash: int, live_hash: int, tombstone_hash: int) -> int:
     """Return a record's contribution to its bucket's checksum, or 0 for an absent record."""
-    return mix64(key_hash ^ live ^ mix64(dead)) if live or dead else 0
+    return mix64(key_hash ^ live_hash ^ mix64(tombstone_hash)) if live_hash or tombstone_hash else 0
 
 
 class AntiEntropyDigests:
@@ -84,106 +88,124 @@ class AntiEntropyDigests:
     """
 
     def __init__(self) -> None:
-        self._sums = bytearray(CHECKSUMS_BYTES)  # little-endian
+        self._bucket_checksums = bytearray(CHECKSUMS_BYTES)  # little-endian
         self.root = 0
-        self._live = FingerprintTable()
-        self._dead: dict[int, int] = {}  # only of records with tombstones
+        self._live_fingerprints = FingerprintTable()
+        self._tombstone_fingerprints: dict[int, int] = {}  # only of records with tombstones
 
-    def update_record(self, table: int, key: bytes, live: int, dead: int, rest: int = 0) -> int:
-        """Store a record's current fingerprints and update the checksum of its bucket.
+    def update_record(
+        self, table: int, key: bytes, live_hash: int, tombstone_hash: int, static_hash: int = 0
+    ) -> int:
+        """Store the hashes of a replicated record's content and update the checksum of its bucket.
 
-        `live` and `dead` are the fingerprints of the record's live parts and of its tombstones;
-        both are 0 if the record is gone. `rest` is the hash of the record's static part. Pass a
-        nonzero value only for a state that is sent to every peer.
+        `live_hash` covers the record's live data and `tombstone_hash` its deletion markers; both
+        are 0 if the record no longer exists. `static_hash` covers the fields that rarely change.
+        Pass a nonzero value for it only if this state of the record is sent to every peer.
 
-        Return 0 if nothing changed, `SAME_STATIC_PART` if the record changed but its static part
-        did not, and `CHANGED` otherwise.
+        Return 0 if nothing changed, `SAME_STATIC_PART` if the record changed but `static_hash` did
+        not, and `CHANGED` otherwise.
         """
-        return self.update_by_hash(hash_bytes(key, table), live, dead, rest)
+        return self.update_by_hash(hash_bytes(key, table), live_hash, tombstone_hash, static_hash)
 
     def prefetch(self, name: int) -> int:
-        """Prefetch the fingerprint entry for a key hash into the CPU cache."""
-        self._live.prefetch(name)
+        """Prefetch a record's content hash into the CPU cache; `name` is its key hash."""
+        self._live_fingerprints.prefetch(name)
         return 0
 
     def prefetch_records(self, records: Sequence[Record]) -> int:
-        """Prefetch the fingerprint entries of records that are about to be updated."""
+        """Prefetch the stored content hashes of records into the CPU cache before an update."""
         for record in records:
             table, key, _ = record
-            self._live.prefetch(hash_bytes(key, table))
+            self._live_fingerprints.prefetch(hash_bytes(key, table))
         return 0
 
-    def update_by_hash(self, name: int, live: int, dead: int, rest: int) -> int:
-        """Store a record's current fingerprints and update the checksum of its bucket.
+    def update_by_hash(
+        self, key_hash: int, live_hash: int, tombstone_hash: int, static_hash: int
+    ) -> int:
+        """Store the hashes of a replicated record's content and update the checksum of its bucket.
 
-        `name` is the hash of the record's key. The other arguments and the result are those of
-        `AntiEntropyDigests.update_record`.
+        The record is identified by the hash of its key. The other arguments and the result are
+        those of `AntiEntropyDigests.update_record`.
         """
-        stamps = self._live
-        at = stamps.find_cell(name)
-        old_live = stamps.fingerprint_in_cell(at)
-        old_dead = self._dead.get(name, 0) if self._dead else 0
-        if old_live == live and old_dead == dead:
+        stamps = self._live_fingerprints
+        at = stamps.find_entry_offset(key_hash)
+        old_live = stamps.fingerprint_at_offset(at)
+        old_dead = (
+            self._tombstone_fingerprints.get(key_hash, 0) if self._tombstone_fingerprints else 0
+        )
+        if old_live == live_hash and old_dead == tombstone_hash:
             return 0
-        found = _SAME_STATIC_PART if rest and stamps.static_hash_in_cell(at) == rest else _CHANGED
-        stamps.write_cell(at, name, live, rest)
-        if dead:
-            self._dead[name] = dead
+        found = (
+            _SAME_STATIC_PART
+            if static_hash and stamps.static_hash_at_offset(at) == static_hash
+            else _CHANGED
+        )
+        stamps.write_entry(at, key_hash, live_hash, static_hash)
+        if tombstone_hash:
+            self._tombstone_fingerprints[key_hash] = tombstone_hash
         elif old_dead:
-            del self._dead[name]
+            del self._tombstone_fingerprints[key_hash]
         change = (
-            _record_checksum(name, live, dead) - _record_checksum(name, old_live, old_dead)
+            _record_checksum(key_hash, live_hash, tombstone_hash)
+            - _record_checksum(key_hash, old_live, old_dead)
         ) & _U64_MASK
-        at = 8 * (name & _BUCKET_MASK)
-        p = self._sums
+        at = 8 * (key_hash & _BUCKET_MASK)
+        p = self._bucket_checksums
         put_u64(p, at, (get_u64(p, at) + change) & _U64_MASK)
         self.root = (self.root + change) & _U64_MASK
         return found
 
-    def is_record_unchanged(self, table: int, key: bytes, live: int, dead: int) -> bool:
+    def is_record_unchanged(
+        self, table: int, key: bytes, live_hash: int, tombstone_hash: int
+    ) -> bool:
         """Return True if a record's content is the same as when its checksum was last updated.
 
-        `live` and `dead` are the current fingerprints of the record's live parts and of its
-        tombstones.
+        `live_hash` and `tombstone_hash` are the current hashes of the record's live data and of its
+        deletion markers.
         """
         name = hash_bytes(key, table)
-        return self._live.get_fingerprint(name) == live and self._dead.get(name, 0) == dead
+        return (
+            self._live_fingerprints.get_fingerprint(name) == live_hash
+            and self._tombstone_fingerprints.get(name, 0) == tombstone_hash
+        )
 
-    def update_records(self, forms: Mapping[int, RecordCodec], records: Sequence[Record]) -> None:
-        """Add records to this node's checksums without assuming that the peers have received them.
+    def update_records(self, codecs: Mapping[int, RecordCodec], records: Sequence[Record]) -> None:
+        """Add records to the checksums that this node compares with its peers.
 
-        The next change to such a record is therefore sent in full.
+        The peers are not assumed to have these records, so the next change to one of them is sent
+        as a full record rather than a delta.
         """
         for record in records:
             table, key, body = record
-            form = forms[table]
+            form = codecs[table]
             form.compute_fingerprints(body)
             self.update_record(table, key, form.live_fingerprint, form.dead_fingerprint)
 
     @property
     def bucket_checksums(self) -> bytes:
         """The checksums of all buckets, as little-endian 64-bit integers."""
-        return bytes(self._sums)
+        return bytes(self._bucket_checksums)
 
     @property
     def live_record_count(self) -> int:
         """The number of replicated records that hold data other than tombstones."""
-        return self._live.count
+        return self._live_fingerprints.count
 
     @property
     def tombstone_record_count(self) -> int:
         """The number of records that contain a tombstone."""
-        return len(self._dead)
+        return len(self._tombstone_fingerprints)
 
-    def differing_buckets(self, sums: bytes) -> bytes:
-        """Compare a peer's bucket checksums (`sums`) with this node's to find differences.
+    def differing_buckets(self, peer_checksums: bytes) -> bytes:
+        """Compare a peer's bucket checksums (`peer_checksums`) with this node's to find
+        differences.
 
         Return one byte per bucket of records: 1 if the checksums differ, otherwise 0.
         """
-        if len(sums) != CHECKSUMS_BYTES:
-            raise ValueError(f"invalid checksum list of {len(sums)} bytes")
-        p = self._sums
-        q = sums
+        if len(peer_checksums) != CHECKSUMS_BYTES:
+            raise ValueError(f"invalid checksum list of {len(peer_checksums)} bytes")
+        p = self._bucket_checksums
+        q = peer_checksums
         found = bytearray(BUCKETS)
         to = found
         for bucket in range(BUCKETS):
@@ -191,8 +213,8 @@ class AntiEntropyDigests:
         return bytes(found)
 
     def clear(self) -> None:
-        """Reset all digests before a full rescan."""
-        self._sums = bytearray(CHECKSUMS_BYTES)
+        """Discard all record hashes and bucket checksums before a full table rescan."""
+        self._bucket_checksums = bytearray(CHECKSUMS_BYTES)
         self.root = 0
-        self._live = FingerprintTable()
-        self._dead.clear()
+        self._live_fingerprints = FingerprintTable()
+        self._tombstone_fingerprints.clear()

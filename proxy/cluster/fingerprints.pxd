@@ -2,37 +2,38 @@ cimport cython
 
 from proxy.shm.packed cimport get_u64, put_u64, prefetch
 
-cdef Py_ssize_t CELL_BYTES, MIN_CELLS
+cdef Py_ssize_t ENTRY_BYTES, INITIAL_CAPACITY
 
 
 @cython.final
 cdef class FingerprintTable:
     cdef readonly unsigned long long count
-    cdef unsigned long long _mask
-    cdef bytearray _cells
+    cdef unsigned long long _index_mask
+    cdef bytearray _entries
 
-    cpdef unsigned long long get_fingerprint(self, unsigned long long name) except? 0
-    cpdef set_fingerprint(self, unsigned long long name, unsigned long long value,
-              unsigned long long rest=*)
+    cpdef unsigned long long get_fingerprint(self, unsigned long long key_hash) except? 0
+    cpdef set_fingerprint(self, unsigned long long key_hash, unsigned long long fingerprint,
+              unsigned long long static_hash=*)
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long fingerprint_in_cell(self, Py_ssize_t at) except? 0
+    cpdef unsigned long long fingerprint_at_offset(self, Py_ssize_t at) except? 0
     @cython.locals(p="const unsigned char *")
-    cpdef unsigned long long static_hash_in_cell(self, Py_ssize_t at) except? 0
+    cpdef unsigned long long static_hash_at_offset(self, Py_ssize_t at) except? 0
     @cython.locals(p="unsigned char *")
-    cdef write_cell(self, Py_ssize_t at, unsigned long long name, unsigned long long value,
-                unsigned long long rest)
+    cdef write_entry(self, Py_ssize_t at, unsigned long long key_hash,
+        unsigned long long fingerprint,
+                unsigned long long static_hash)
     @cython.locals(p="const unsigned char *", index="unsigned long long", at=Py_ssize_t)
-    cpdef Py_ssize_t find_cell(self, unsigned long long name) except -1
+    cpdef Py_ssize_t find_entry_offset(self, unsigned long long key_hash) except -1
     @cython.locals(at=Py_ssize_t)
     cdef int prefetch(self, unsigned long long name) except -1
     @cython.locals(p="unsigned char *", hole="unsigned long long", index="unsigned long long",
                    name="unsigned long long")
-    cdef _free(self, Py_ssize_t at)
+    cdef _delete_entry(self, Py_ssize_t at)
     @cython.locals(p="const unsigned char *", q="unsigned char *", old=bytearray,
                    number=Py_ssize_t, size=Py_ssize_t, name="unsigned long long")
     cdef _grow(self)
 
 
 @cython.locals(word=Py_ssize_t)
-cdef void _copy_cell(unsigned char *to, Py_ssize_t at, const unsigned char *cells,
-                Py_ssize_t cell) noexcept
+cdef void _copy_entry(unsigned char *target, Py_ssize_t target_offset, const unsigned char *source,
+                Py_ssize_t source_offset) noexcept

@@ -63,7 +63,7 @@ RECORD_HEADER_BYTES = 12
 _EMPTY_RECORD_HEADER = bytes(RECORD_HEADER_BYTES)
 Record = tuple[int, bytes, bytes]  # table, key, body
 # the last two fields are the CRC-32 of the body and of the header
-HEADER = Struct("<HBBHHHHBBHIQQII")
+FRAME_HEADER_STRUCT = Struct("<HBBHHHHBBHIQQII")
 
 # Cython compiles these to C constants.
 MAX_FRAME_RECORDS = bounds.MAX_FRAME_RECORDS
@@ -110,9 +110,9 @@ class Frame:
         return f"<Frame {self.kind} {way} {self.epoch}.{self.sequence} {len(self.body)} bytes>"
 
 
-def encode(frame: Frame, body_sum: int = -1) -> bytes:
-    """Serialize a cluster frame. Pass `body_sum` if the body's CRC-32 is already known."""
-    head = HEADER.pack(
+def encode(frame: Frame, body_crc: int = -1) -> bytes:
+    """Serialize a cluster frame. Pass `body_crc` if the body's CRC-32 is already known."""
+    head = FRAME_HEADER_STRUCT.pack(
         MAGIC,
         VERSION,
         frame.kind,
@@ -126,7 +126,7 @@ def encode(frame: Frame, body_sum: int = -1) -> bytes:
         len(frame.body),
         frame.epoch,
         frame.sequence,
-        crc32(frame.body) if body_sum < 0 else body_sum,
+        crc32(frame.body) if body_crc < 0 else body_crc,
         0,
     )[: HEADER_BYTES - 4]
     return b"".join((head, crc32(head).to_bytes(4, "little"), frame.body))
@@ -137,7 +137,7 @@ def decode(data: bytes) -> Frame:
     size = len(data)
     if not HEADER_BYTES <= size <= bounds.FRAME_BYTES:
         raise BadFrame(f"a frame of {size} bytes")
-    fields = HEADER.unpack_from(data)
+    fields = FRAME_HEADER_STRUCT.unpack_from(data)
     magic, version, kind, header, cluster, sender, destination, hops, _, _ = fields[:10]
     length, epoch, sequence, body_sum, head_sum = fields[10:]
     if magic != MAGIC:
@@ -164,17 +164,17 @@ def encode_records(head: bytes, records: list[Record]) -> bytes:
     return draft.to_bytes()
 
 
-def append_frame_record(to: BytesBuilder, table: int, key: bytes, body: bytes) -> int:
-    """Append one encoded record to the buffer `to`."""
-    at = to.used
-    to.add(_EMPTY_RECORD_HEADER)
-    p = to.buffer
+def append_frame_record(buffer: BytesBuilder, table: int, key: bytes, body: bytes) -> int:
+    """Append one encoded record to the buffer `buffer`."""
+    at = buffer.used
+    buffer.add(_EMPTY_RECORD_HEADER)
+    p = buffer.buffer
     put_u32(p, at, RECORD_HEADER_BYTES + len(key) + len(body))
     p[at + 4] = table
     put_u16(p, at + 6, len(key))
     put_u32(p, at + 8, len(body))
-    to.add(key)
-    to.add(body)
+    buffer.add(key)
+    buffer.add(body)
     return 0
 
 

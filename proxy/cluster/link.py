@@ -15,7 +15,7 @@ from enum import IntEnum
 
 from proxy.cluster.settings import ClusterTimers
 
-NOT_WAITING = -1
+NOT_WAITING_FOR_ACK = -1
 REJECT_LOG_INTERVAL_MS = 60_000  # minimum interval between log messages about one rejected peer
 # consecutive unanswered requests (a few seconds) that make a peer unresponsive
 MAX_UNANSWERED_REQUESTS = 8
@@ -31,15 +31,15 @@ class LinkState(IntEnum):
 
 
 class LinkEvent(IntEnum):
-    """Events that drive the `LinkState` machine."""
+    """Events that change the state of receiving a peer's replicated changes (`LinkState`)."""
 
     UP = 0  # the peer became reachable
     LOST = 1  # the peer became unreachable
-    REBORN = 2  # the peer has restarted and has a new epoch
+    PEER_RESTARTED = 2  # the peer has restarted and has a new epoch
     RESUMED = 3  # the peer resumes from our position
-    FRESH = 4  # it cannot resume: new changes follow, older ones need a snapshot
-    MISSED = 5  # the peer skipped changes, or one could not be applied here
-    COMPARED = 6  # a complete snapshot arrived and no change was missed meanwhile
+    RESUME_FAILED = 4  # it cannot resume: new changes follow, older ones need a snapshot
+    CHANGES_MISSED = 5  # the peer skipped changes, or one could not be applied here
+    SNAPSHOT_COMPLETED = 6  # a complete snapshot arrived and no change was missed meanwhile
 
 
 _D, _G, _C, _F = LinkState
@@ -65,108 +65,117 @@ class LinkReceiver:
         self.hello_id = 0  # ID of the last HELLO sent
         self.hello_retry_at = 0  # when to resend HELLO; 0 means that a new one is due
         self.resync_at = 0
-        self.has_missed = False  # a change was missed since the last snapshot request
+        self.has_missed_changes = False  # a change was missed since the last snapshot request
         self.quarantined_version = 0  # version that was too far ahead of the local clock, or 0
 
     def handle_event(self, event: LinkEvent) -> LinkState:
         """Apply an event to the state machine and return the new state."""
         self.state = LINK_TRANSITIONS[self.state][event]
-        self.has_missed |= event == LinkEvent.MISSED
+        self.has_missed_changes |= event == LinkEvent.CHANGES_MISSED
         if self.state == LinkState.FOLLOWING:
             self.can_resume = True
-        elif event in (LinkEvent.REBORN, LinkEvent.FRESH, LinkEvent.MISSED):
+        elif event in (LinkEvent.PEER_RESTARTED, LinkEvent.RESUME_FAILED, LinkEvent.CHANGES_MISSED):
             self.can_resume = False
         return self.state
 
     @property
     def accepts_changes(self) -> bool:
-        """True if the peer's changes are accepted in the current state."""
+        """True if the replication handshake with the peer is done, so its changes are accepted."""
         return self.state >= LinkState.CATCHING_UP
 
-    def classify_batch(self, after: int, upto: int) -> int:
+    def classify_batch(self, start_position: int, end_position: int) -> int:
         """Compare a received batch of changes with this node's position in the peer's stream.
 
-        The batch covers the positions above `after`, up to and including `upto`. Return 1 if it is
-        the next one to apply, 0 if it is a duplicate, or -1 if earlier changes are missing.
+        The batch covers the positions above `start_position`, up to and including `end_position`.
+        Return 1 if it is the next one to apply, 0 if it is a duplicate, or -1 if earlier changes
+        are missing.
         """
-        if after > self.position or after > upto:
+        if start_position > self.position or start_position > end_position:
             return -1
-        return 1 if upto > self.position else 0
+        return 1 if end_position > self.position else 0
 
 
 class LinkSender:
     """Send side of a link: the peer's acknowledged position and the frames in flight."""
 
-    def __init__(self, pace: ClusterTimers, window: int) -> None:
-        self.pace = pace
+    def __init__(self, timers: ClusterTimers, window: int) -> None:
+        self.timers = timers
         self.window = window
         self.started = False
         self.sent = 0
         self.acked = 0
         self.is_peer_synced = False  # the peer has confirmed that it lacks no older changes
-        self.progress_at = 0
-        self.waits_since = NOT_WAITING  # not reset by retransmissions
-        self.rewound_at = 0
-        self.retransmit_timeout_ms = pace.retransmit_ms
-        self._ends: deque[int] = deque()  # end positions of the frames in flight
+        self.last_progress_at = 0
+        self.ack_wait_started_at = NOT_WAITING_FOR_ACK  # not reset by retransmissions
+        self.last_retransmit_at = 0
+        self.retransmit_timeout_ms = timers.retransmit_ms
+        self._in_flight_end_positions: deque[int] = deque()  # end positions of the frames in flight
 
     def start_sending(self, position: int, now: int) -> None:
         """Start sending this node's record changes to the peer from a backlog position."""
         self.started = True
         self.sent = self.acked = position
         self.is_peer_synced = False
-        self.waits_since = NOT_WAITING
-        self.progress_at = now
-        self.retransmit_timeout_ms = self.pace.retransmit_ms
-        self._ends.clear()
+        self.ack_wait_started_at = NOT_WAITING_FOR_ACK
+        self.last_progress_at = now
+        self.retransmit_timeout_ms = self.timers.retransmit_ms
+        self._in_flight_end_positions.clear()
 
     def stop_sending(self) -> None:
         """Stop sending changes, for example because the peer is unreachable."""
         self.started = False
         self.is_peer_synced = False
-        self.waits_since = NOT_WAITING
-        self._ends.clear()
+        self.ack_wait_started_at = NOT_WAITING_FOR_ACK
+        self._in_flight_end_positions.clear()
 
-    def may_send(self, head: int) -> bool:
+    def may_send(self, backlog_head: int) -> bool:
         """Return True if there are unsent changes and the send window has room."""
-        return self.started and self.sent < head and len(self._ends) < self.window
+        return (
+            self.started
+            and self.sent < backlog_head
+            and len(self._in_flight_end_positions) < self.window
+        )
 
     @property
     def frames_in_flight(self) -> int:
-        """The number of unacknowledged frames."""
-        return len(self._ends)
+        """The number of replication frames sent to the peer that it has not acknowledged yet."""
+        return len(self._in_flight_end_positions)
 
-    def on_frame_sent(self, upto: int, now: int) -> None:
-        """Record that the changes up to backlog position `upto` were sent to the peer."""
-        if not self._ends:
-            self.progress_at = now
-        if self.waits_since == NOT_WAITING:
-            self.waits_since = now
-        self._ends.append(upto)
-        self.sent = upto
+    def on_frame_sent(self, end_position: int, now: int) -> None:
+        """Record that the changes up to backlog position `end_position` were sent to the peer."""
+        if not self._in_flight_end_positions:
+            self.last_progress_at = now
+        if self.ack_wait_started_at == NOT_WAITING_FOR_ACK:
+            self.ack_wait_started_at = now
+        self._in_flight_end_positions.append(end_position)
+        self.sent = end_position
 
-    def on_ack(self, position: int, credit: int, whole: bool, now: int) -> None:
+    def on_ack(self, position: int, credit: int, is_peer_synced: bool, now: int) -> None:
         """Handle a peer's acknowledgement of all replicated changes up to `position`.
 
-        `credit` becomes the new send window, in frames. `whole` is True if the peer confirms that
-        it lacks no older changes.
+        `credit` becomes the new send window, in frames. `is_peer_synced` is True if the peer
+        confirms that it lacks no older changes.
         """
         self.window = credit
         if position >= self.acked:  # otherwise the peer does not yet know that changes were skipped
-            self.is_peer_synced = whole
+            self.is_peer_synced = is_peer_synced
         if position <= self.acked:
             return
         self.acked = position
         self.sent = max(self.sent, position)
-        self.progress_at = now
-        self.retransmit_timeout_ms = self.pace.retransmit_ms
-        while self._ends and self._ends[0] <= position:
-            self._ends.popleft()
-        self.waits_since = now if self._ends else NOT_WAITING
+        self.last_progress_at = now
+        self.retransmit_timeout_ms = self.timers.retransmit_ms
+        while self._in_flight_end_positions and self._in_flight_end_positions[0] <= position:
+            self._in_flight_end_positions.popleft()
+        self.ack_wait_started_at = now if self._in_flight_end_positions else NOT_WAITING_FOR_ACK
 
     def ack_wait_ms(self, now: int) -> int:
-        """Return how long an acknowledgement has been outstanding, or 0 if none is."""
-        return 0 if self.waits_since == NOT_WAITING else max(0, now - self.waits_since)
+        """Return how many ms the peer's acknowledgement has been pending; 0 if none is."""
+        return (
+            0
+            if self.ack_wait_started_at == NOT_WAITING_FOR_ACK
+            else max(0, now - self.ack_wait_started_at)
+        )
 
     def rewind_for_retransmit(self, position: int, now: int) -> bool:
         """Arrange to send the peer all record changes after backlog position `position` again.
@@ -174,24 +183,27 @@ class LinkSender:
         Return False and do nothing if the same retransmission was started very recently.
         """
         if (
-            self._ends
+            self._in_flight_end_positions
             and position == self.acked
-            and now - self.rewound_at < self.pace.retransmit_ms // 4
+            and now - self.last_retransmit_at < self.timers.retransmit_ms // 4
         ):
             return False
         if position >= self.sent:
-            self.waits_since = NOT_WAITING
+            self.ack_wait_started_at = NOT_WAITING_FOR_ACK
         self.sent = self.acked = position
-        self.rewound_at = self.progress_at = now
-        self._ends.clear()
+        self.last_retransmit_at = self.last_progress_at = now
+        self._in_flight_end_positions.clear()
         return True
 
     def check_retransmit_timeout(self, now: int) -> bool:
         """Return True if the retransmission timeout has expired, and then double the timeout."""
-        if not self._ends or now - self.progress_at < self.retransmit_timeout_ms:
+        if (
+            not self._in_flight_end_positions
+            or now - self.last_progress_at < self.retransmit_timeout_ms
+        ):
             return False
         self.retransmit_timeout_ms = min(
-            2 * self.retransmit_timeout_ms, self.pace.max_retransmit_ms
+            2 * self.retransmit_timeout_ms, self.timers.max_retransmit_ms
         )
         return True
 
@@ -199,13 +211,13 @@ class LinkSender:
 class PeerLink:
     """Replication state for one peer, in both directions."""
 
-    def __init__(self, peer: int, pace: ClusterTimers, window: int) -> None:
+    def __init__(self, peer: int, timers: ClusterTimers, window: int) -> None:
         self.peer = peer
         self.receiver = LinkReceiver()
-        self.sender = LinkSender(pace, window)
+        self.sender = LinkSender(timers, window)
         self.next_hop = 0
         self.hello_wait_since = 0  # start of the wait for the peer's HELLO
-        self.owes_ack = False
+        self.is_ack_pending = False
         self.has_gap = False  # the pending ACK requests a retransmission
         # when the rejection of its HELLO was last logged
         self.reject_logged_at = -REJECT_LOG_INTERVAL_MS
@@ -216,7 +228,7 @@ class PeerLink:
         # optional tables that it supports and older versions may not
         self.optional_tables: tuple[int, ...] | None = None
         self.stall_reason = ""  # a sentence that explains why replication is stalled
-        self.verified_at = -1  # when its digests last matched the local ones
+        self.digests_matched_at = -1  # when its digests last matched the local ones
         self.unanswered_requests = 0  # requests sent since its last frame
 
     @property
@@ -226,7 +238,10 @@ class PeerLink:
 
     @property
     def is_idle(self) -> bool:
-        """True if replication with this peer has no work until a frame or a route change."""
+        """True if replication with this peer has nothing to do.
+
+        That lasts until a cluster frame arrives or the route to the peer changes.
+        """
         if not self.next_hop:
             return self.receiver.state == LinkState.DOWN
         is_following = (

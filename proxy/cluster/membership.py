@@ -46,17 +46,17 @@ class Membership:
         self.peers = {peer: known.get(peer) or Peer(peer) for peer in order}
 
     def on_heartbeat(
-        self, node: int, epoch: int, beat: ClusterHeartbeat, now: int, wall: int
+        self, node: int, epoch: int, heartbeat: ClusterHeartbeat, now: int, wall: int
     ) -> None:
         """Record a heartbeat received directly from a peer."""
         peer = self.peers[node]
         peer.epoch = epoch
         peer.last_seen_at = now
-        peer.last_heartbeat = beat
-        peer.clock_offset_ms = beat.wall_ms - wall
+        peer.last_heartbeat = heartbeat
+        peer.clock_offset_ms = heartbeat.wall_ms - wall
 
     def mark_down(self, node: int) -> None:
-        """Mark a peer as down because it has sent BYE."""
+        """Mark a peer as down because it has announced its shutdown (a cluster BYE frame)."""
         self.peers[node].last_seen_at = NEVER
 
     def is_peer_alive(self, node: int, now: int) -> bool:
@@ -101,16 +101,16 @@ class Membership:
         beat = self.peers[node].last_heartbeat
         return beat is None or beat.is_node_enabled
 
-    def allowed_clock_lead_ms(self, node: int, most_ms: int) -> int:
+    def allowed_clock_lead_ms(self, node: int, max_lead_ms: int) -> int:
         """Return how many milliseconds the timestamp of a peer's record may be in the future.
 
-        The normal limit is `most_ms`. If the peer's clock is correct now, the limit is raised to
-        accept records that it wrote while its clock was ahead. Their timestamps will never change,
-        and rejecting them would block all later changes.
+        The normal limit is `max_lead_ms`. If the peer's clock is correct now, the limit is raised
+        to accept records that it wrote while its clock was ahead. Their timestamps will never
+        change, and rejecting them would block all later changes.
         """
         peer = self.peers[node]
-        is_right = peer.last_heartbeat is not None and peer.clock_offset_ms <= most_ms
-        return max(most_ms, CORRECTED_CLOCK_LEAD_MS) if is_right else most_ms
+        is_right = peer.last_heartbeat is not None and peer.clock_offset_ms <= max_lead_ms
+        return max(max_lead_ms, CORRECTED_CLOCK_LEAD_MS) if is_right else max_lead_ms
 
     def worst_clock_offset_ms(self, node: int) -> int:
         """Return how far the clock of `node` is from the local clock, in milliseconds.
@@ -123,8 +123,8 @@ class Membership:
         return max((abs(each.clock_offset_ms) for each in self.peers.values()), default=0)
 
 
-def _can_relay_to(beat: ClusterHeartbeat | None, node: int) -> bool:
+def _can_relay_to(heartbeat: ClusterHeartbeat | None, node: int) -> bool:
     """Return True if the sender of a heartbeat is enabled and can relay frames to `node`."""
-    if beat is None or not beat.is_node_enabled:
+    if heartbeat is None or not heartbeat.is_node_enabled:
         return False
-    return any(n == node and mutual for n, mutual in beat.live_peers)
+    return any(n == node and mutual for n, mutual in heartbeat.live_peers)

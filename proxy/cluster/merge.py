@@ -16,19 +16,19 @@ from zlib import crc32
 from proxy.cluster.digests import part_fingerprint
 from proxy.versions.record_codec import RecordCodec
 
-HEAD = Struct("<QHBBI")
+RECORD_HEADER_STRUCT = Struct("<QHBBI")
 RECORD_HEADER_BYTES = 16
 TOMBSTONE = 1
 
 
 def encode_live_record(version: int, origin: int, payload: bytes, expires: int = 0) -> bytes:
     """Return the body of a live record with the given version and payload."""
-    return HEAD.pack(version, origin, 0, 0, expires) + payload
+    return RECORD_HEADER_STRUCT.pack(version, origin, 0, 0, expires) + payload
 
 
 def encode_tombstone(version: int, origin: int) -> bytes:
     """Return the tombstone body for a removed record."""
-    return HEAD.pack(version, origin, TOMBSTONE, 0, 0)
+    return RECORD_HEADER_STRUCT.pack(version, origin, TOMBSTONE, 0, 0)
 
 
 def extract_record_payload(body: bytes) -> bytes | None:
@@ -43,7 +43,7 @@ class WholeRecordCodec(RecordCodec):
         """Return True if `body` is a well-formed record body."""
         if len(body) < RECORD_HEADER_BYTES:
             return False
-        version, origin, flags, _, _ = HEAD.unpack_from(body)
+        version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)
         return (
             version > 0
             and origin > 0
@@ -52,7 +52,7 @@ class WholeRecordCodec(RecordCodec):
 
     def highest_version(self, body: bytes) -> int:
         """Return the record's version."""
-        version: int = HEAD.unpack_from(body)[0]
+        version: int = RECORD_HEADER_STRUCT.unpack_from(body)[0]
         return version
 
     def compute_fingerprints(self, body: bytes) -> int:
@@ -61,7 +61,7 @@ class WholeRecordCodec(RecordCodec):
         The result is stored in `RecordCodec.live_fingerprint`, or in `RecordCodec.dead_fingerprint`
         if the body is a tombstone.
         """
-        version, origin, flags, _, _ = HEAD.unpack_from(body)
+        version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)
         stamp = part_fingerprint(crc32(body), version, origin)
         self.live_fingerprint, self.dead_fingerprint = (
             (0, stamp) if flags & TOMBSTONE else (stamp, 0)
@@ -74,7 +74,7 @@ class WholeRecordCodec(RecordCodec):
         The higher version wins. Ties go to the higher origin node, then to a tombstone, then to the
         higher bytes. If the bodies are equal, the `ours` object is returned.
         """
-        return theirs if _rank(theirs) > _rank(ours) else ours
+        return theirs if _merge_precedence(theirs) > _merge_precedence(ours) else ours
 
     def remove_expired_parts(
         self, body: bytes, me: int, now_s: int, grace_s: int, before: int
@@ -84,7 +84,7 @@ class WholeRecordCodec(RecordCodec):
         It can be deleted if it has expired, or if it is a tombstone with a version below `before`.
         A record written by another node is kept for `grace_s` extra seconds.
         """
-        version, origin, flags, _, expires = HEAD.unpack_from(body)
+        version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(body)
         if flags & TOMBSTONE:
             return None if version < before else body
         if expires and expires + (0 if origin == me else grace_s) <= now_s:
@@ -92,6 +92,6 @@ class WholeRecordCodec(RecordCodec):
         return body
 
 
-def _rank(body: bytes) -> tuple[int, int, int, bytes]:
-    version, origin, flags, _, _ = HEAD.unpack_from(body)
+def _merge_precedence(body: bytes) -> tuple[int, int, int, bytes]:
+    version, origin, flags, _, _ = RECORD_HEADER_STRUCT.unpack_from(body)
     return version, origin, flags & TOMBSTONE, body

@@ -127,17 +127,17 @@ from proxy.cluster.settings import SECRET_FINGERPRINT_BYTES
 from proxy.errors import BadFrame
 from proxy.limits import bounds
 
-_HELLO = Struct("<QQQQH")
-_WELCOME = Struct("<QQB")
-_ACK = Struct("<QHBB")
-_SYNC_ASK = Struct("<QH")
-_SNAPSHOT_END = Struct("<QQQ")
-_SYNC_ACK = Struct("<QB")
-MAX_STEADY_MS = 1 << 48
-_BEAT = Struct("<QQQQBBHBH")
-_BEAT_NEIGHBOUR = Struct("<HB")
-_BEAT_TAG = Struct("<QHB")
-_COUNTS_ENTRY = Struct("<QBB")
+_HELLO_STRUCT = Struct("<QQQQH")
+_WELCOME_STRUCT = Struct("<QQB")
+_ACK_STRUCT = Struct("<QHBB")
+_SYNC_REQUEST_STRUCT = Struct("<QH")
+_SNAPSHOT_END_STRUCT = Struct("<QQQ")
+_SYNC_ACK_STRUCT = Struct("<QB")
+MAX_STEADY_CLOCK_MS = 1 << 48
+_HEARTBEAT_STRUCT = Struct("<QQQQBBHBH")
+_HEARTBEAT_PEER_STRUCT = Struct("<HB")
+_HEARTBEAT_TAG_STRUCT = Struct("<QHB")
+_COUNTS_ENTRY_STRUCT = Struct("<QBB")
 
 
 class FrameKind(IntEnum):
@@ -187,7 +187,7 @@ class Hello(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        head = _HELLO.pack(
+        head = _HELLO_STRUCT.pack(
             self.hello_id,
             self.epoch,
             self.stream_position,
@@ -212,9 +212,9 @@ class Hello(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> Hello:
         """Parse a HELLO frame body."""
-        greeting, epoch, position, wall_ms, count = unpack(_HELLO, body, 0)
-        tables = read_bytes(body, _HELLO.size, count)
-        at = _HELLO.size + count
+        greeting, epoch, position, wall_ms, count = unpack(_HELLO_STRUCT, body, 0)
+        tables = read_bytes(body, _HELLO_STRUCT.size, count)
+        at = _HELLO_STRUCT.size + count
         mark = read_bytes(body, at, SECRET_FINGERPRINT_BYTES) if len(body) > at else b""
         flags = body[at + SECRET_FINGERPRINT_BYTES :].ljust(3, b"\0")
         known = flags[0] > 0, flags[1] > 0, tuple(flags[3 : 3 + flags[2]])
@@ -235,17 +235,21 @@ class Welcome(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _WELCOME.pack(self.hello_id, self.stream_position, self.is_stream_resumed)
+        return _WELCOME_STRUCT.pack(self.hello_id, self.stream_position, self.is_stream_resumed)
 
     @classmethod
     def decode(cls, body: bytes) -> Welcome:
         """Parse a WELCOME frame body."""
-        greeting, position, resumed = unpack(_WELCOME, body, 0)
+        greeting, position, resumed = unpack(_WELCOME_STRUCT, body, 0)
         return cls(greeting, position, bool(resumed))
 
 
-DATA_HEAD = Struct("<Q")  # the position that the batch follows; the frame's sequence is its end
-SNAPSHOT_HEAD = Struct("<Q")  # the request ID; the frame's sequence is its number in the snapshot
+DATA_HEADER_STRUCT = Struct(
+    "<Q"
+)  # the position that the batch follows; the frame's sequence is its end
+SNAPSHOT_HEADER_STRUCT = Struct(
+    "<Q"
+)  # the request ID; the frame's sequence is its number in the snapshot
 
 
 class ReplicationAck(NamedTuple):
@@ -262,12 +266,12 @@ class ReplicationAck(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _ACK.pack(*self)
+        return _ACK_STRUCT.pack(*self)
 
     @classmethod
     def decode(cls, body: bytes) -> ReplicationAck:
         """Parse an ACK frame body."""
-        epoch, credit, gap, whole = unpack(_ACK, body, 0)
+        epoch, credit, gap, whole = unpack(_ACK_STRUCT, body, 0)
         return cls(epoch, credit, bool(gap), bool(whole))
 
 
@@ -283,15 +287,15 @@ class SyncRequest(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _SYNC_ASK.pack(self.request_id, BUCKETS) + self.bucket_checksums
+        return _SYNC_REQUEST_STRUCT.pack(self.request_id, BUCKETS) + self.bucket_checksums
 
     @classmethod
     def decode(cls, body: bytes) -> SyncRequest:
         """Parse a SYNC_ASK frame body."""
-        question, buckets = unpack(_SYNC_ASK, body, 0)
+        question, buckets = unpack(_SYNC_REQUEST_STRUCT, body, 0)
         if buckets != BUCKETS:
             raise BadFrame(f"checksums for {buckets} buckets instead of {BUCKETS}")
-        return cls(question, read_bytes(body, _SYNC_ASK.size, CHECKSUMS_BYTES))
+        return cls(question, read_bytes(body, _SYNC_REQUEST_STRUCT.size, CHECKSUMS_BYTES))
 
 
 class SnapshotEnd(NamedTuple):
@@ -303,12 +307,12 @@ class SnapshotEnd(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _SNAPSHOT_END.pack(*self)
+        return _SNAPSHOT_END_STRUCT.pack(*self)
 
     @classmethod
     def decode(cls, body: bytes) -> SnapshotEnd:
         """Parse a SNAPSHOT_END frame body."""
-        return cls(*unpack(_SNAPSHOT_END, body, 0))
+        return cls(*unpack(_SNAPSHOT_END_STRUCT, body, 0))
 
 
 class SyncAck(NamedTuple):
@@ -322,12 +326,12 @@ class SyncAck(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        return _SYNC_ACK.pack(*self)
+        return _SYNC_ACK_STRUCT.pack(*self)
 
     @classmethod
     def decode(cls, body: bytes) -> SyncAck:
         """Parse a SYNC_ACK frame body."""
-        question, gap = unpack(_SYNC_ACK, body, 0)
+        question, gap = unpack(_SYNC_ACK_STRUCT, body, 0)
         return cls(question, bool(gap))
 
 
@@ -352,7 +356,7 @@ class ClusterHeartbeat(NamedTuple):
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
         pieces = [
-            _BEAT.pack(
+            _HEARTBEAT_STRUCT.pack(
                 self.wall_ms,
                 self.replicated_until_ms,
                 self.root_digest,
@@ -364,26 +368,28 @@ class ClusterHeartbeat(NamedTuple):
                 len(self.live_peers),
             )
         ]
-        pieces += [_BEAT_NEIGHBOUR.pack(node, mutual) for node, mutual in self.live_peers]
+        pieces += [_HEARTBEAT_PEER_STRUCT.pack(node, mutual) for node, mutual in self.live_peers]
         pieces.append(len(self.sharing_tags).to_bytes(2, "little"))
         for name, epoch, holder in self.sharing_tags:
             text = name.encode()
-            pieces += [_BEAT_TAG.pack(epoch, holder, len(text)), text]
+            pieces += [_HEARTBEAT_TAG_STRUCT.pack(epoch, holder, len(text)), text]
         pieces.append(self.steady_ms.to_bytes(8, "little"))
         return b"".join(pieces)
 
     @classmethod
     def decode(cls, body: bytes) -> ClusterHeartbeat:
         """Parse a heartbeat frame body."""
-        wall, stable, root, position, synced, seed, serving, enabled, count = unpack(_BEAT, body, 0)
+        wall, stable, root, position, synced, seed, serving, enabled, count = unpack(
+            _HEARTBEAT_STRUCT, body, 0
+        )
         if count > bounds.MAX_CLUSTER_NODES:
             raise BadFrame(f"a node with {count} neighbours")
-        at = _BEAT.size
+        at = _HEARTBEAT_STRUCT.size
         neighbours = []
         for _ in range(count):
-            node, mutual = unpack(_BEAT_NEIGHBOUR, body, at)
+            node, mutual = unpack(_HEARTBEAT_PEER_STRUCT, body, at)
             neighbours.append((node, bool(mutual)))
-            at += _BEAT_NEIGHBOUR.size
+            at += _HEARTBEAT_PEER_STRUCT.size
         tags, at = cls._decode_tags(body, at)
         steady = int.from_bytes(body[at : at + 8], "little") if len(body) >= at + 8 else 0
         return cls(
@@ -397,7 +403,7 @@ class ClusterHeartbeat(NamedTuple):
             bool(enabled),
             tuple(neighbours),
             tags,
-            steady if steady < MAX_STEADY_MS else 0,
+            steady if steady < MAX_STEADY_CLOCK_MS else 0,
         )
 
     @classmethod
@@ -409,8 +415,8 @@ class ClusterHeartbeat(NamedTuple):
         at += 2
         found = []
         for _ in range(count):
-            epoch, holder, length = unpack(_BEAT_TAG, body, at)
-            at += _BEAT_TAG.size
+            epoch, holder, length = unpack(_HEARTBEAT_TAG_STRUCT, body, at)
+            at += _HEARTBEAT_TAG_STRUCT.size
             found.append((_decode_tag_name(read_bytes(body, at, length)), epoch, holder))
             at += length
         return tuple(found), at
@@ -429,7 +435,7 @@ class CountsReport(NamedTuple):
         """Serialize the message to a frame body."""
         pieces = [len(self.counts).to_bytes(2, "little")]
         for kind, name, count in self.counts:
-            pieces += [_COUNTS_ENTRY.pack(count, kind, len(name)), name]
+            pieces += [_COUNTS_ENTRY_STRUCT.pack(count, kind, len(name)), name]
         return b"".join(pieces)
 
     @classmethod
@@ -441,8 +447,8 @@ class CountsReport(NamedTuple):
         at = 2
         found = []
         for _ in range(number):
-            count, kind, length = unpack(_COUNTS_ENTRY, body, at)
-            at += _COUNTS_ENTRY.size
+            count, kind, length = unpack(_COUNTS_ENTRY_STRUCT, body, at)
+            at += _COUNTS_ENTRY_STRUCT.size
             found.append((kind, read_bytes(body, at, length), count))
             at += length
         return cls(tuple(found))
@@ -450,14 +456,14 @@ class CountsReport(NamedTuple):
 
 def decode_request_id(body: bytes) -> int:
     """Return the snapshot request ID in a SYNC_LATER or SNAPSHOT body."""
-    question: int = unpack(SNAPSHOT_HEAD, body, 0)[0]
+    question: int = unpack(SNAPSHOT_HEADER_STRUCT, body, 0)[0]
     return question
 
 
-def unpack(form: Struct, body: bytes, at: int) -> tuple[int, ...]:
+def unpack(struct_format: Struct, body: bytes, at: int) -> tuple[int, ...]:
     """Unpack integers at offset `at`; raise `BadFrame` if the body is too short."""
     try:
-        return form.unpack_from(body, at)
+        return struct_format.unpack_from(body, at)
     except error:
         raise BadFrame(f"a truncated body of {len(body)} bytes") from None
 

@@ -12,8 +12,8 @@ from proxy.cluster.membership import NEVER
 from proxy.shm import table_ids
 
 UP_TO_DATE_TEXT: Final = "has everything"
-LATE_MS: Final = 1_000  # below this delay a change counts as in flight, not late
-STUCK_MS: Final = 5_000
+LAGGING_AFTER_MS: Final = 1_000  # below this delay a change counts as in flight, not late
+STALLED_AFTER_MS: Final = 5_000
 MAX_ITEMIZED_CHANGES: Final = 1_000  # up to this many missing changes are broken down by table
 RECORD_NOUNS: Final = {
     table_ids.LOCATION: "contact",
@@ -38,9 +38,9 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
     if link.stall_reason:
         return link.stall_reason
     quiet_ms = sending.ack_wait_ms(now)
-    if quiet_ms >= LATE_MS or sending.frames_in_flight >= sending.window:
+    if quiet_ms >= LAGGING_AFTER_MS or sending.frames_in_flight >= sending.window:
         lacks = describe_missing_changes(cluster.replication.backlog, sending.acked)
-        if quiet_ms < STUCK_MS:
+        if quiet_ms < STALLED_AFTER_MS:
             return f"{lacks} behind, catching up"
         return f"{lacks} behind, stalled for {quiet_ms // 1_000} s"
     is_synced = peer.last_heartbeat is None or peer.last_heartbeat.has_baseline
@@ -51,10 +51,10 @@ def describe_peer_status(cluster: Cluster, link: PeerLink, now: int) -> str:
     )
 
 
-def _describe_unreachable(heard_at: int, is_heard: bool, now: int) -> str:
-    if is_heard:
+def _describe_unreachable(last_seen_at: int, is_alive: bool, now: int) -> str:
+    if is_alive:
         return "does not receive this node's heartbeats"
-    return "silent" if heard_at == NEVER else f"silent for {(now - heard_at) // 1_000} s"
+    return "silent" if last_seen_at == NEVER else f"silent for {(now - last_seen_at) // 1_000} s"
 
 
 def describe_missing_changes(backlog: ReplicationBacklog, position: int) -> str:

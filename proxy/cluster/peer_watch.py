@@ -1,8 +1,8 @@
-"""Decides whether a peer may know more about calls than this node, and aligns the steady clocks.
+"""Detection of peers that may have newer dialog state, and alignment of the steady clocks.
 
-A node cannot tell a dead peer from one behind a broken link. So it waits for a missing peer before
-it draws conclusions from silence. The wait starts with the first SIP message, because a node that
-receives none may be the one that is cut off.
+A node cannot tell a crashed peer from one behind a broken link, which may still handle calls. It
+therefore waits for an unreachable peer before it treats missing dialog updates as significant. The
+wait starts with the next SIP message, because a node that receives none may itself be isolated.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from zlib import crc32
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.link import LinkState, PeerLink
 from proxy.cluster.membership import NEVER
-from proxy.cluster.messages import MAX_STEADY_MS
+from proxy.cluster.messages import MAX_STEADY_CLOCK_MS
 from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC
 
 # A peer confirms that its changes have reached every node. With another node down it cannot, and
@@ -27,16 +27,20 @@ MIN_CLOCK_DIFFERENCE_MS: Final = 250
 
 
 class PeerWatch:
-    """The state of the peers of one cluster that replicates dialogs."""
+    """Tracker of whether a peer node may have dialog updates that this node has not received."""
 
     def __init__(self, cluster: Cluster, wait_ms: int) -> None:
         self.cluster = cluster
         self.wait_ms = wait_ms
-        self._caught_up: dict[int, int] = {}  # by peer: the epoch of which we have all changes
-        self._returned: dict[int, tuple[int, int]] = {}  # by peer: when, by our clock and by its
-        self._awaited: tuple[list[int], list[int]] = [], []  # unreachable and returning peers
+        self._caught_up_epoch_by_peer: dict[
+            int, int
+        ] = {}  # by peer: the epoch of which we have all changes
+        self._reconnect_times_by_peer: dict[
+            int, tuple[int, int]
+        ] = {}  # by peer: when, by our clock and by its
+        self._awaited_peers: tuple[list[int], list[int]] = [], []  # unreachable and returning peers
         self._wait_ends_at = 0
-        self._messages_at_loss: int | None = None  # while no SIP message has arrived since
+        self._sip_count_at_peer_loss: int | None = None  # while no SIP message has arrived since
         self._clock_samples: deque[tuple[int, int]] = deque(maxlen=CLOCK_SAMPLES)
 
     @property
@@ -45,8 +49,8 @@ class PeerWatch:
         return crc32(repr(sorted(self.cluster.links)).encode())
 
     @property
-    def has_everything(self) -> bool:
-        """True if this node has all changes of all peers, as `update` has last confirmed."""
+    def has_all_peer_changes(self) -> bool:
+        """True if this node had received all changes of all peers at the last call of `update`."""
         links = self.cluster.links.values()
         return len(links) > 0 and all(map(self._is_caught_up, links))
 
@@ -61,58 +65,71 @@ class PeerWatch:
         )
 
     def update(self, now: int, sip_messages: int) -> int:
-        """Return `PEERS_IN_SYNC`, `PEERS_AWAITED` or `PEERS_CUT_OFF`; call this every second.
+        """Return whether a peer may have dialog updates that this node lacks; call every second.
 
-        `sip_messages` is the number of SIP messages that this node has received.
+        `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_AWAITED` means
+        that a peer is unreachable or still catching up. `PEERS_CUT_OFF` means that this node may be
+        isolated: it reaches no peer, and `sip_messages`, its total of received SIP messages, has
+        not increased since.
         """
         links = self.cluster.links.values()
         for link in links:
-            self._check_progress(link, now)
-        missing = [link.peer for link in links if not link.next_hop and not self._has_left(link)]
+            self._update_catch_up_state(link, now)
+        missing = [
+            link.peer
+            for link in links
+            if not link.next_hop and not self._has_shut_down_cleanly(link)
+        ]
         returning = [link.peer for link in links if link.next_hop and not self._is_caught_up(link)]
-        if (missing, returning) != self._awaited:
+        if (missing, returning) != self._awaited_peers:
             is_alone = not any(link.next_hop for link in links)
-            self._awaited = missing, returning
+            self._awaited_peers = missing, returning
             self._wait_ends_at = now + self.wait_ms
-            self._messages_at_loss = sip_messages if is_alone and missing else None
+            self._sip_count_at_peer_loss = sip_messages if is_alone and missing else None
         if not (missing or returning) or not self.wait_ms:
             return PEERS_IN_SYNC
-        if self._messages_at_loss == sip_messages:
+        if self._sip_count_at_peer_loss == sip_messages:
             self._wait_ends_at = now + self.wait_ms
             return PEERS_CUT_OFF
-        self._messages_at_loss = None
+        self._sip_count_at_peer_loss = None
         return PEERS_AWAITED if now < self._wait_ends_at else PEERS_IN_SYNC
 
     def _is_caught_up(self, link: PeerLink) -> bool:
         is_following = link.receiver.state == LinkState.FOLLOWING
-        return is_following and self._caught_up.get(link.peer) == link.receiver.epoch
+        return is_following and self._caught_up_epoch_by_peer.get(link.peer) == link.receiver.epoch
 
-    def _has_left(self, link: PeerLink) -> bool:
+    def _has_shut_down_cleanly(self, link: PeerLink) -> bool:
         """Return True if a peer has shut down cleanly, after sending all its changes."""
         peer = self.cluster.membership.peers[link.peer]
         return peer.last_heartbeat is not None and peer.last_seen_at == NEVER
 
-    def _check_progress(self, link: PeerLink, now: int) -> None:
-        """Note when everything that a returning peer has changed meanwhile has arrived."""
+    def _update_catch_up_state(self, link: PeerLink, now: int) -> None:
+        """Mark a reconnected peer as caught up once its changes from the outage have all arrived.
+
+        Without a confirmation from the peer, this is assumed after `MAX_CATCH_UP_MS`.
+        """
         if self._is_caught_up(link):
             return
-        self._caught_up.pop(link.peer, None)
+        self._caught_up_epoch_by_peer.pop(link.peer, None)
         if link.receiver.state != LinkState.FOLLOWING:
-            self._returned.pop(link.peer, None)
+            self._reconnect_times_by_peer.pop(link.peer, None)
             return
         beat = self.cluster.membership.peers[link.peer].last_heartbeat
-        since, peer_since = self._returned.setdefault(link.peer, (now, beat.wall_ms if beat else 0))
+        since, peer_since = self._reconnect_times_by_peer.setdefault(
+            link.peer, (now, beat.wall_ms if beat else 0)
+        )
         is_direct = beat is not None and link.next_hop == link.peer
         is_confirmed = is_direct and beat is not None and beat.replicated_until_ms >= peer_since
         if is_confirmed or now - since >= MAX_CATCH_UP_MS:
-            self._caught_up[link.peer] = link.receiver.epoch
-            del self._returned[link.peer]
+            self._caught_up_epoch_by_peer[link.peer] = link.receiver.epoch
+            del self._reconnect_times_by_peer[link.peer]
 
     def steady_clock_lag_ms(self, tag: str, now: int) -> int:
-        """Return how far this node must advance its steady clock, or 0; call this every second.
+        """Return by how many ms this node's steady clock is behind that of the reference node.
 
-        It follows the node that is active for the sharing tag `tag` or, without a tag, the running
-        node with the lowest ID.
+        The steady clock is the one that ignores wall clock steps (proxy/dialog/clock_steps.py). The
+        reference is the active node for the sharing tag `tag` or, without a tag, the running node
+        with the lowest ID. The result is 0 if no correction is needed. Call this every second.
         """
         cluster, membership = self.cluster, self.cluster.membership
         running = [node for node, _ in membership.list_live_peers(now)]
@@ -123,7 +140,9 @@ class PeerWatch:
         if peer is None or peer.last_heartbeat is None or not cluster.steady_clock_base_ms:
             self._clock_samples.clear()
             return 0
-        theirs = peer.last_heartbeat.steady_ms or min(peer.last_heartbeat.wall_ms, MAX_STEADY_MS)
+        theirs = peer.last_heartbeat.steady_ms or min(
+            peer.last_heartbeat.wall_ms, MAX_STEADY_CLOCK_MS
+        )
         sample = peer.last_seen_at, theirs - peer.last_seen_at - cluster.steady_clock_base_ms
         if sample not in self._clock_samples:
             self._clock_samples.append(sample)

@@ -27,56 +27,56 @@ class ChannelDemand(NamedTuple):
         return max(self.quota, self.active_calls)
 
 
-def compute_target_quotas(channels: int, needs: Sequence[ChannelDemand]) -> list[int]:
+def compute_target_quotas(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
     """Divide a gateway's `channels` among the nodes and return each node's target quota.
 
     Every change costs messages, so the current quotas are kept until a node runs short or a channel
     is unassigned.
     """
-    shares = _split_evenly(channels, needs)
-    if sum(need.reserved_channels for need in needs) == channels and not any(
-        map(_needs_more_quota, needs, shares)
+    shares = _split_evenly(channels, demands)
+    if sum(need.reserved_channels for need in demands) == channels and not any(
+        map(_needs_more_quota, demands, shares)
     ):
-        return [need.quota for need in needs]
+        return [need.quota for need in demands]
     return shares
 
 
-def compute_grantable_quotas(channels: int, needs: Sequence[ChannelDemand]) -> list[int]:
+def compute_grantable_quotas(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
     """Return the share of a gateway's channels that each node can be given right now.
 
     A node may get less than its target quota until other nodes have released channels. The total
     never grows beyond the gateway's limit.
     """
-    free = max(0, channels - sum(need.reserved_channels for need in needs))
+    free = max(0, channels - sum(need.reserved_channels for need in demands))
     given = []
-    for need, share in zip(needs, compute_target_quotas(channels, needs), strict=True):
+    for need, share in zip(demands, compute_target_quotas(channels, demands), strict=True):
         given.append(min(share, need.reserved_channels + free))
         free -= max(0, given[-1] - need.reserved_channels)
     return given
 
 
-def _needs_more_quota(need: ChannelDemand, share: int) -> bool:
-    """Return True if the quota `share` would give the node significantly more free channels."""
-    free = share - need.active_calls
-    return free > need.free_channels and (
-        need.rejected_calls > need.free_channels or free > 2 * need.free_channels
+def _needs_more_quota(demand: ChannelDemand, quota: int) -> bool:
+    """Return True if the quota `quota` would give the node significantly more free channels."""
+    free = quota - demand.active_calls
+    return free > demand.free_channels and (
+        demand.rejected_calls > demand.free_channels or free > 2 * demand.free_channels
     )
 
 
-def _split_evenly(channels: int, needs: Sequence[ChannelDemand]) -> list[int]:
+def _split_evenly(channels: int, demands: Sequence[ChannelDemand]) -> list[int]:
     """Give each node the channels of its active calls and split the remainder evenly.
 
     Nodes that had to reject calls are served first. Leftover channels go to the nodes that already
     have free ones.
     """
-    calls = sum(need.active_calls for need in needs)
+    calls = sum(need.active_calls for need in demands)
     if calls > channels:  # over the limit: scale down, so that not every ended call is replaced
-        return [need.active_calls * channels // calls for need in needs]
-    shares = [need.active_calls for need in needs]
-    for most in ([need.rejected_calls for need in needs], [channels] * len(needs)):
+        return [need.active_calls * channels // calls for need in demands]
+    shares = [need.active_calls for need in demands]
+    for most in ([need.rejected_calls for need in demands], [channels] * len(demands)):
         room = channels - sum(shares)
         among = [each for each, wanted in enumerate(most) if wanted]
-        among.sort(key=lambda each: shares[each] - needs[each].quota)
+        among.sort(key=lambda each: shares[each] - demands[each].quota)
         for rank, each in enumerate(among):
             part = room // len(among) + (rank < room % len(among))
             shares[each] += min(part, most[each])

@@ -44,15 +44,20 @@ class LocalQuota:
     assignment_serial: int = 0  # serial number of the last assignment applied
     needs_report: bool = True
 
-    def to_report(self, name: bytes) -> GatewayQuotaReport:
-        """Return this node's channel quota and usage for the gateway `name` as a quota report.
+    def to_report(self, gateway_name: bytes) -> GatewayQuotaReport:
+        """Return this node's channel quota and usage for the gateway `gateway_name` as a quota
+        report.
 
         The leader node, which divides a gateway's channels, gets the same kind of report from each
         peer.
         """
-        limit, calls, wanted, left = self.usage
+        limit, calls, rejected, orphaned = self.usage
         return GatewayQuotaReport(
-            name, self.assignment_serial, limit, ChannelDemand(self.quota, calls, wanted), left
+            gateway_name,
+            self.assignment_serial,
+            limit,
+            ChannelDemand(self.quota, calls, rejected),
+            orphaned,
         )
 
 
@@ -71,11 +76,11 @@ class PeerQuotaState:
     reports: dict[bytes, GatewayQuotaReport] = field(default_factory=dict)
     assignments: dict[bytes, QuotaAssignment] = field(default_factory=dict)
 
-    def on_report(self, told: QuotaReportMessage) -> None:
+    def on_report(self, message: QuotaReportMessage) -> None:
         """Store a quota report from the peer, ignoring entries with an older serial number."""
-        self.leader, self.leader_epoch = told.leader, told.leader_epoch
-        self.gateway_count = max(self.gateway_count, told.gateway_count)
-        for each in told.gateways:
+        self.leader, self.leader_epoch = message.leader, message.leader_epoch
+        self.gateway_count = max(self.gateway_count, message.gateway_count)
+        for each in message.gateways:
             known = self.reports.get(each.gateway_name)
             if known is None and len(self.reports) >= bounds.MAX_GATEWAYS:
                 continue
@@ -91,23 +96,28 @@ class PeerQuotaState:
         is_led = (self.leader, self.leader_epoch) == (leader, epoch)
         return is_led and len(self.reports) >= min(self.gateway_count, bounds.MAX_GATEWAYS)
 
-    def has_pending_assignment(self, name: bytes) -> bool:
+    def has_pending_assignment(self, gateway_name: bytes) -> bool:
         """Return True if the peer has not yet confirmed its last assignment for a gateway."""
-        order = self.assignments.get(name)
-        return order is not None and self.reports[name].assignment_serial < order.serial
+        assignment = self.assignments.get(gateway_name)
+        return (
+            assignment is not None
+            and self.reports[gateway_name].assignment_serial < assignment.serial
+        )
 
-    def reserved_channels(self, name: bytes) -> int:
+    def reserved_channels(self, gateway_name: bytes) -> int:
         """Return the number of a gateway's channels that the peer uses or is allowed to use."""
-        told = self.reports.get(name)
-        if told is None:
+        report = self.reports.get(gateway_name)
+        if report is None:
             return 0
         return max(
-            told.demand.reserved_channels,
-            self.assignments[name].quota if self.has_pending_assignment(name) else 0,
+            report.demand.reserved_channels,
+            self.assignments[gateway_name].quota
+            if self.has_pending_assignment(gateway_name)
+            else 0,
         )
 
 
-class PeerGroups(NamedTuple):
+class PeersByReachability(NamedTuple):
     """The cluster peers, grouped by whether the leader node can reach them to change quotas.
 
     The leader uses the groups when it divides a gateway's channels among the nodes.
@@ -129,59 +139,78 @@ class QuotaAllocator:
 
     def assign_quotas(
         self,
-        names: Iterable[bytes],
-        standing: PeerGroups,
-        own: dict[bytes, LocalQuota],
-        take: Callable[[bytes, LocalQuota, int], None],
+        gateway_names: Iterable[bytes],
+        peer_groups: PeersByReachability,
+        local_quotas: dict[bytes, LocalQuota],
+        apply_local_quota: Callable[[bytes, LocalQuota, int], None],
     ) -> None:
         """Redistribute the channels of the named gateways among the nodes of the cluster.
 
-        Changed quotas are sent to the peers. The callback `take` applies a new quota on this node.
+        Changed quotas are sent to the peers. The callback `apply_local_quota` applies a new quota
+        on this node.
         """
-        orders: dict[int, list[QuotaAssignment]] = {}
-        for name in sorted(names):
-            for peer, share in self._changed_quotas(name, standing, own.get(name), take).items():
+        assignments_by_peer: dict[int, list[QuotaAssignment]] = {}
+        for name in sorted(gateway_names):
+            for peer, share in self._changed_quotas(
+                name, peer_groups, local_quotas.get(name), apply_local_quota
+            ).items():
                 serial = self.peers[peer].reports[name].assignment_serial + 1
-                order = self.peers[peer].assignments[name] = QuotaAssignment(name, serial, share)
-                orders.setdefault(peer, []).append(order)
-        for peer, allotted in orders.items():
-            self._send_assignments(peer, allotted)
+                assignment = self.peers[peer].assignments[name] = QuotaAssignment(
+                    name, serial, share
+                )
+                assignments_by_peer.setdefault(peer, []).append(assignment)
+        for peer, assignments in assignments_by_peer.items():
+            self._send_assignments(peer, assignments)
 
     def _changed_quotas(
         self,
-        name: bytes,
-        standing: PeerGroups,
-        own: LocalQuota | None,
-        take: Callable[[bytes, LocalQuota, int], None],
+        gateway_name: bytes,
+        peer_groups: PeersByReachability,
+        local_quota: LocalQuota | None,
+        apply_local_quota: Callable[[bytes, LocalQuota, int], None],
     ) -> dict[int, int]:
-        """Return the new quota of each peer whose quota for one gateway must change."""
-        near = {
-            p: self.peers[p].reports[name]
-            for p in standing.reachable_peers
-            if name in self.peers[p].reports
+        """Recompute the division of one gateway's channels; return the changed quotas by peer ID.
+
+        A change to this node's own quota is applied at once with `apply_local_quota`.
+        """
+        peer_reports = {
+            p: self.peers[p].reports[gateway_name]
+            for p in peer_groups.reachable_peers
+            if gateway_name in self.peers[p].reports
         }
-        if any(self.peers[peer].has_pending_assignment(name) for peer in near):
+        if any(self.peers[peer].has_pending_assignment(gateway_name) for peer in peer_reports):
             return {}
-        told = near if own is None else {**near, self.node: own.to_report(name)}
-        if not told:
-            return {}
-        limit = min(each.max_calls for each in told.values())
-        places = limit - max(each.orphaned_calls for each in told.values())
-        places -= sum(
-            self.peers[peer].reserved_channels(name) for peer in standing.unreachable_peers
+        reports = (
+            peer_reports
+            if local_quota is None
+            else {**peer_reports, self.node: local_quota.to_report(gateway_name)}
         )
-        places -= sum(self._even_quota(limit, peer) for peer in standing.never_seen_peers)
-        given = compute_grantable_quotas(max(0, places), [each.demand for each in told.values()])
-        shares = dict(zip(told, given, strict=True))
+        if not reports:
+            return {}
+        limit = min(each.max_calls for each in reports.values())
+        channels = limit - max(each.orphaned_calls for each in reports.values())
+        channels -= sum(
+            self.peers[peer].reserved_channels(gateway_name)
+            for peer in peer_groups.unreachable_peers
+        )
+        channels -= sum(self._even_quota(limit, peer) for peer in peer_groups.never_seen_peers)
+        quotas = compute_grantable_quotas(
+            max(0, channels), [each.demand for each in reports.values()]
+        )
+        shares = dict(zip(reports, quotas, strict=True))
         changed = {
-            peer: share for peer, share in shares.items() if share != told[peer].demand.quota
+            peer: share for peer, share in shares.items() if share != reports[peer].demand.quota
         }
-        mine = changed.pop(self.node, None)
-        if own is None or mine is None:
+        new_local_quota = changed.pop(self.node, None)
+        if local_quota is None or new_local_quota is None:
             return changed
-        gives = mine < own.quota
-        take(name, own, mine)
-        return self._changed_quotas(name, standing, own, take) if gives else changed
+        releases_channels = new_local_quota < local_quota.quota
+        apply_local_quota(gateway_name, local_quota, new_local_quota)
+        return (
+            self._changed_quotas(gateway_name, peer_groups, local_quota, apply_local_quota)
+            if releases_channels
+            else changed
+        )
 
     def _even_quota(self, limit: int, peer: int) -> int:
         """Return the quota that `peer` gets if `limit` is split evenly among all nodes."""
@@ -196,10 +225,10 @@ class QuotaAllocator:
             ):
                 self._send_assignments(number, [peer.assignments[name] for name in waiting])
 
-    def _send_assignments(self, peer: int, orders: list[QuotaAssignment]) -> None:
+    def _send_assignments(self, peer: int, assignments: list[QuotaAssignment]) -> None:
         session = self.peers[peer].quota_session_id
-        for start in range(0, len(orders), bounds.COUNTS_PER_FRAME):
+        for start in range(0, len(assignments), bounds.COUNTS_PER_FRAME):
             body = QuotaAssignmentMessage(
-                session, tuple(orders[start : start + bounds.COUNTS_PER_FRAME])
+                session, tuple(assignments[start : start + bounds.COUNTS_PER_FRAME])
             )
             self.wire.send_frame(self.links[peer], FrameKind.ALLOT, 0, body.encode())

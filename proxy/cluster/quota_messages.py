@@ -29,10 +29,10 @@ from proxy.cluster.quota_division import ChannelDemand
 from proxy.errors import BadFrame
 from proxy.limits import bounds
 
-_PLACES = Struct("<HQIHH")
-_PLACES_ENTRY = Struct("<IIIIIIB")
-_ALLOT = Struct("<IH")
-_ALLOT_ENTRY = Struct("<IIB")
+_QUOTA_REPORT_HEADER = Struct("<HQIHH")
+_QUOTA_REPORT_ENTRY = Struct("<IIIIIIB")
+_QUOTA_ASSIGNMENT_HEADER = Struct("<IH")
+_QUOTA_ASSIGNMENT_ENTRY = Struct("<IIB")
 
 
 class GatewayQuotaReport(NamedTuple):
@@ -59,22 +59,22 @@ class QuotaReportMessage(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        pieces = [_PLACES.pack(*self[:4], len(self.gateways))]
+        pieces = [_QUOTA_REPORT_HEADER.pack(*self[:4], len(self.gateways))]
         for name, serial, limit, need, left in self.gateways:
-            pieces += [_PLACES_ENTRY.pack(serial, limit, *need, left, len(name)), name]
+            pieces += [_QUOTA_REPORT_ENTRY.pack(serial, limit, *need, left, len(name)), name]
         return b"".join(pieces)
 
     @classmethod
     def decode(cls, body: bytes) -> QuotaReportMessage:
-        """Parse a PLACES frame body."""
-        leader, leader_epoch, session, total, number = unpack(_PLACES, body, 0)
+        """Parse the body of a gateway quota report (a PLACES frame)."""
+        leader, leader_epoch, session, total, number = unpack(_QUOTA_REPORT_HEADER, body, 0)
         if number > bounds.COUNTS_PER_FRAME:
             raise BadFrame(f"a quota frame for {number} gateways")
-        at = _PLACES.size
+        at = _QUOTA_REPORT_HEADER.size
         found = []
         for _ in range(number):
-            serial, limit, share, calls, wanted, left, size = unpack(_PLACES_ENTRY, body, at)
-            at += _PLACES_ENTRY.size
+            serial, limit, share, calls, wanted, left, size = unpack(_QUOTA_REPORT_ENTRY, body, at)
+            at += _QUOTA_REPORT_ENTRY.size
             need = ChannelDemand(share, calls, wanted)
             found.append(GatewayQuotaReport(read_bytes(body, at, size), serial, limit, need, left))
             at += size
@@ -101,22 +101,22 @@ class QuotaAssignmentMessage(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the message to a frame body."""
-        pieces = [_ALLOT.pack(self.quota_session_id, len(self.assignments))]
+        pieces = [_QUOTA_ASSIGNMENT_HEADER.pack(self.quota_session_id, len(self.assignments))]
         for name, serial, share in self.assignments:
-            pieces += [_ALLOT_ENTRY.pack(serial, share, len(name)), name]
+            pieces += [_QUOTA_ASSIGNMENT_ENTRY.pack(serial, share, len(name)), name]
         return b"".join(pieces)
 
     @classmethod
     def decode(cls, body: bytes) -> QuotaAssignmentMessage:
-        """Parse an ALLOT frame body."""
-        session, number = unpack(_ALLOT, body, 0)
+        """Parse the body of a gateway quota assignment (an ALLOT frame)."""
+        session, number = unpack(_QUOTA_ASSIGNMENT_HEADER, body, 0)
         if number > bounds.COUNTS_PER_FRAME:
             raise BadFrame(f"a frame of {number} quota assignments")
-        at = _ALLOT.size
+        at = _QUOTA_ASSIGNMENT_HEADER.size
         found = []
         for _ in range(number):
-            serial, share, size = unpack(_ALLOT_ENTRY, body, at)
-            at += _ALLOT_ENTRY.size
+            serial, share, size = unpack(_QUOTA_ASSIGNMENT_ENTRY, body, at)
+            at += _QUOTA_ASSIGNMENT_ENTRY.size
             found.append(QuotaAssignment(read_bytes(body, at, size), serial, share))
             at += size
         return cls(session, tuple(found))

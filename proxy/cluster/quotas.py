@@ -33,8 +33,8 @@ from proxy.cluster.quota_leader import (
     NO_LEADER,
     GatewayUsage,
     LocalQuota,
-    PeerGroups,
     PeerQuotaState,
+    PeersByReachability,
     QuotaAllocator,
 )
 from proxy.cluster.quota_messages import QuotaAssignmentMessage, QuotaReportMessage
@@ -83,12 +83,12 @@ class QuotaCoordinator:
         self.next_tick_at = -1
         self.allocator = QuotaAllocator(settings.node, wire, links)
         self._peers = self.allocator.peers
-        self._epoch = 0  # the leader's epoch
-        self._session = 0
-        self._began_at = -1
+        self._leader_epoch = 0  # the leader's epoch
+        self._quota_session_id = 0
+        self._started_at = -1
         self._full_report_at = -1  # when the next full report is due
-        self._seen: dict[int, int] = {}  # when each peer was last reachable
-        self._stopped: set[int] = set()  # peers that announced that they accept no more calls
+        self._last_reachable_by_peer: dict[int, int] = {}  # when each peer was last reachable
+        self._stopped_peers: set[int] = set()  # peers that announced that they accept no more calls
 
     def tick(self, now: int) -> None:
         """Run one periodic step of sharing gateway call limits among the nodes.
@@ -103,9 +103,11 @@ class QuotaCoordinator:
         )
         if self.counters is None:
             return
-        if self._began_at < 0:
-            self._began_at = now
-        self._seen.update((peer, now) for peer, link in self.links.items() if link.next_hop)
+        if self._started_at < 0:
+            self._started_at = now
+        self._last_reachable_by_peer.update(
+            (peer, now) for peer, link in self.links.items() if link.next_hop
+        )
         self._elect_leader(now)
         if not self._poll_usage(self.counters, now):
             return
@@ -121,37 +123,41 @@ class QuotaCoordinator:
                 self.allocator.resend_unconfirmed_quotas()
         self._send_reports(everything)
 
-    def _poll_usage(self, places: ChannelCounters, now: int) -> bool:
+    def _poll_usage(self, counters: ChannelCounters, now: int) -> bool:
         """Read how many channels of each gateway this node uses; return False if not known yet."""
-        known = {*self._seen, *self.links}
-        gone = (peer for peer in known if peer not in self.links or self._is_gone(peer, now))
-        trunks = places.gateway_usage(frozenset(gone))
-        if trunks is None:
+        known = {*self._last_reachable_by_peer, *self.links}
+        gone = (
+            peer
+            for peer in known
+            if peer not in self.links or self._can_reclaim_peer_quota(peer, now)
+        )
+        usage_by_gateway = counters.gateway_usage(frozenset(gone))
+        if usage_by_gateway is None:
             return False
-        for name, trunk in trunks.items():
-            own = self.local_quotas.get(name)
-            if own is None:
-                self.local_quotas[name] = own = LocalQuota(trunk)
-                self._apply_quota(name, own, 0)
-            elif own.usage != trunk:
-                own.usage = trunk
-                own.needs_report = True
+        for name, usage in usage_by_gateway.items():
+            local_quota = self.local_quotas.get(name)
+            if local_quota is None:
+                self.local_quotas[name] = local_quota = LocalQuota(usage)
+                self._apply_quota(name, local_quota, 0)
+            elif local_quota.usage != usage:
+                local_quota.usage = usage
+                local_quota.needs_report = True
         return True
 
-    def _apply_quota(self, name: bytes, own: LocalQuota, share: int) -> None:
+    def _apply_quota(self, gateway_name: bytes, local_quota: LocalQuota, quota: int) -> None:
         """Apply a new quota for one gateway on this node."""
         assert self.counters is not None
-        own.quota = share
-        own.usage = own.usage._replace(
-            active_calls=self.counters.set_quota(name, share), rejected_calls=0
+        local_quota.quota = quota
+        local_quota.usage = local_quota.usage._replace(
+            active_calls=self.counters.set_quota(gateway_name, quota), rejected_calls=0
         )
-        own.needs_report = True
+        local_quota.needs_report = True
 
     # -- leader election ---------------------------------------------------------------------------
 
     def _elect_leader(self, now: int) -> None:
         me = self.settings.node
-        there = {peer: link for peer, link in self.links.items() if peer not in self._stopped}
+        there = {peer: link for peer, link in self.links.items() if peer not in self._stopped_peers}
         near = [peer for peer, link in there.items() if link.next_hop and link.supports_quotas]
         leaders = [p for p in near if p in self._peers and self._peers[p].leader == p]
         leading = min(leaders, default=NO_LEADER)
@@ -168,9 +174,9 @@ class QuotaCoordinator:
 
     def _has_lost_leader(self, now: int) -> bool:
         link = self.links.get(self.leader)
-        if link is None or self._is_gone(self.leader, now):
+        if link is None or self._can_reclaim_peer_quota(self.leader, now):
             return True
-        if link.receiver.epoch != self._epoch:  # the leader has restarted and lost our state
+        if link.receiver.epoch != self._leader_epoch:  # the leader has restarted and lost our state
             return True
         told = self._peers.get(self.leader)  # None if it was disabled and enabled again
         return link.next_hop > 0 and told is not None and told.leader != self.leader
@@ -182,103 +188,111 @@ class QuotaCoordinator:
         """
         links = self.links.values()
         is_complete = all(link.next_hop and link.supports_quotas is not None for link in links)
-        return is_complete or now - self._began_at >= self.settings.timers.failure_timeout_ms
+        return is_complete or now - self._started_at >= self.settings.timers.failure_timeout_ms
 
     def _set_leader(self, leader: int) -> None:
         is_me = leader == self.settings.node
         self.leader = leader
-        self._epoch = self.wire.epoch if is_me else self.links[leader].receiver.epoch
-        self._session += 1
+        self._leader_epoch = self.wire.epoch if is_me else self.links[leader].receiver.epoch
+        self._quota_session_id += 1
         self._full_report_at = -1
         for own in self.local_quotas.values():
             own.assignment_serial = 0
         self.wire.log_event("gateway quota leader changed", f"node {leader} assigns the quotas")
 
-    def _is_gone(self, peer: int, now: int) -> bool:
+    def _can_reclaim_peer_quota(self, peer: int, now: int) -> bool:
         """Return True if a peer's share of the gateway channels can be given to other nodes.
 
         That is the case if the peer has announced that it accepts no more calls, or has been
         unreachable for longer than the quota lease.
         """
-        if peer in self._stopped:
+        if peer in self._stopped_peers:
             return True
-        away = now - self._seen.get(peer, self._began_at)
+        away = now - self._last_reachable_by_peer.get(peer, self._started_at)
         return not self.links[peer].next_hop and away >= self.settings.timers.quota_lease_ms
 
-    def _assign_quotas(self, names: Iterable[bytes], now: int) -> None:
+    def _assign_quotas(self, gateway_names: Iterable[bytes], now: int) -> None:
         """Assign quotas for the named gateways, provided that every node's quota is known."""
-        standing = PeerGroups([], [], [])
+        peer_groups = PeersByReachability([], [], [])
         for number, link in self.links.items():
             peer = self._peers.get(number)
-            if link.supports_quotas is False or self._is_gone(number, now):
+            if link.supports_quotas is False or self._can_reclaim_peer_quota(number, now):
                 continue
-            if peer is not None and peer.follows_leader(self.leader, self._epoch):
-                (standing.reachable_peers if link.next_hop else standing.unreachable_peers).append(
-                    number
-                )
-            elif link.next_hop or number in self._seen:
+            if peer is not None and peer.follows_leader(self.leader, self._leader_epoch):
+                (
+                    peer_groups.reachable_peers if link.next_hop else peer_groups.unreachable_peers
+                ).append(number)
+            elif link.next_hop or number in self._last_reachable_by_peer:
                 return
             else:
-                standing.never_seen_peers.append(number)
-        self.allocator.assign_quotas(names, standing, self.local_quotas, self._apply_quota)
+                peer_groups.never_seen_peers.append(number)
+        self.allocator.assign_quotas(
+            gateway_names, peer_groups, self.local_quotas, self._apply_quota
+        )
 
     # -- frames ------------------------------------------------------------------------------------
 
-    def _send_reports(self, everything: bool) -> None:
+    def _send_reports(self, is_full_report: bool) -> None:
         """Report changes in this node's gateway channel usage to the leader, which assigns quotas.
 
-        If `everything` is True, report unchanged gateways too, and tell all other peers which node
-        is the leader.
+        If `is_full_report` is True, report unchanged gateways too, and tell all other peers which
+        node is the leader.
         """
-        news = [name for name, own in self.local_quotas.items() if own.needs_report or everything]
+        gateway_names = [
+            name
+            for name, local_quota in self.local_quotas.items()
+            if local_quota.needs_report or is_full_report
+        ]
         for peer, link in self.links.items():
-            if peer == self.leader and (news or everything):
-                for start in range(0, max(1, len(news)), bounds.COUNTS_PER_FRAME):
-                    self._send_report(link, news[start : start + bounds.COUNTS_PER_FRAME])
-            elif everything:
+            if peer == self.leader and (gateway_names or is_full_report):
+                for start in range(0, max(1, len(gateway_names)), bounds.COUNTS_PER_FRAME):
+                    self._send_report(link, gateway_names[start : start + bounds.COUNTS_PER_FRAME])
+            elif is_full_report:
                 self._send_report(link, [])
-        for name in news:
+        for name in gateway_names:
             self.local_quotas[name].needs_report = False
 
-    def _send_report(self, link: PeerLink, names: list[bytes]) -> None:
-        entries = tuple(self.local_quotas[name].to_report(name) for name in names)
+    def _send_report(self, link: PeerLink, gateway_names: list[bytes]) -> None:
+        entries = tuple(self.local_quotas[name].to_report(name) for name in gateway_names)
         total = len(self.local_quotas) if link.peer == self.leader else 0
-        told = QuotaReportMessage(self.leader, self._epoch, self._session, total, entries)
-        self.wire.send_frame(link, FrameKind.PLACES, 0, told.encode())
+        message = QuotaReportMessage(
+            self.leader, self._leader_epoch, self._quota_session_id, total, entries
+        )
+        self.wire.send_frame(link, FrameKind.PLACES, 0, message.encode())
 
     def on_quota_report(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Store a peer's report of its gateway channel quotas and usage (a PLACES frame).
 
         If this node is the leader, it then recomputes the quotas of the reported gateways.
         """
-        told = QuotaReportMessage.decode(frame.body)
+        message = QuotaReportMessage.decode(frame.body)
         known = self._peers.get(link.peer)
-        if known is not None and told.quota_session_id < known.quota_session_id:
+        if known is not None and message.quota_session_id < known.quota_session_id:
             return
-        if known is None or told.quota_session_id > known.quota_session_id:
-            known = self._peers[link.peer] = PeerQuotaState(told.quota_session_id)
-        known.on_report(told)
-        if self.leader == told.leader == self.settings.node:
-            self._assign_quotas([each.gateway_name for each in told.gateways], now)
+        if known is None or message.quota_session_id > known.quota_session_id:
+            known = self._peers[link.peer] = PeerQuotaState(message.quota_session_id)
+        known.on_report(message)
+        if self.leader == message.leader == self.settings.node:
+            self._assign_quotas([each.gateway_name for each in message.gateways], now)
 
     def on_quota_assignment(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
         """Apply the gateway channel quotas that the leader node has assigned (an ALLOT frame)."""
-        allotting = QuotaAssignmentMessage.decode(frame.body)
-        is_leader = (link.peer, frame.epoch) == (self.leader, self._epoch)
-        if not is_leader or allotting.quota_session_id != self._session:
+        message = QuotaAssignmentMessage.decode(frame.body)
+        is_leader = (link.peer, frame.epoch) == (self.leader, self._leader_epoch)
+        if not is_leader or message.quota_session_id != self._quota_session_id:
             return
-        for order in allotting.assignments:
-            own = self.local_quotas.get(order.gateway_name)
-            if own is not None and order.serial > own.assignment_serial:
-                own.assignment_serial = order.serial
-                self._apply_quota(order.gateway_name, own, order.quota)
+        for assignment in message.assignments:
+            local_quota = self.local_quotas.get(assignment.gateway_name)
+            if local_quota is not None and assignment.serial > local_quota.assignment_serial:
+                local_quota.assignment_serial = assignment.serial
+                self._apply_quota(assignment.gateway_name, local_quota, assignment.quota)
         self._send_reports(False)
 
     def on_peer_restart(self, peer: int) -> None:
         """Discard the quota state of a peer that has restarted."""
         self._peers.pop(peer, None)
-        self._stopped.discard(peer)
+        self._stopped_peers.discard(peer)
 
     def on_peer_stopped(self, peer: int) -> None:
         """Record that a peer has announced that it accepts no more calls."""
-        self._stopped.add(peer)
+        self._stopped_peers.add(peer)

@@ -6,7 +6,8 @@ from proxy.cluster.frames cimport encode_records
 from proxy.versions.hlc cimport HybridClock
 from proxy.cluster.change_encoder cimport ChangeEncoder
 
-cdef Py_ssize_t CHANGE_BATCH_SIZE, SCAN_BATCH_SIZE, MAX_BATCH_RECORDS, BATCH_BYTES, INCOMPLETE
+cdef Py_ssize_t CHANGE_BATCH_SIZE, SCAN_BATCH_SIZE, MAX_BATCH_RECORDS, BATCH_BYTES
+cdef Py_ssize_t FULL_RECORD_NEEDED
 
 
 @cython.final
@@ -17,26 +18,26 @@ cdef class Replication:
     cdef readonly AntiEntropyDigests digests
     cdef readonly ChangeEncoder encoder
     cdef readonly set disabled, unsupported_tables
-    cdef readonly long long scan_cursor, stable_ms
-    cdef readonly bint is_drained
+    cdef readonly long long scan_cursor, replicated_until_ms
+    cdef readonly bint are_digests_current
     cdef public bint is_low_on_space, supports_quotas
     cdef object _checkpoints
-    cdef dict _batches
+    cdef dict _batch_cache
     cdef long long _hello_count
 
     @cython.locals(more=bint)
     cpdef bint process_local_changes(self, long long now, long long wall) except *
     @cython.locals(telling=ChangeEncoder, taken=Py_ssize_t)
     cdef bint _read_changes(self, long long now) except *
-    cdef tuple _get_batch(self, long long after, bint may_be_brief)
+    cdef tuple _get_batch(self, long long start_position, bint allow_deltas)
     @cython.locals(limit="long long", records=dict, told=list, note=tuple, size=Py_ssize_t,
                    upto="long long", key=bytes, body=bytes, data=bytes, table=int)
-    cdef tuple _build_full_batch(self, long long after, bint up_to_now)
+    cdef tuple _build_full_batch(self, long long start_position, bint up_to_now)
     @cython.locals(forms=dict, key=bytes, body=bytes, table=int, form=RecordCodec)
     cpdef validate_records(self, list records)
     @cython.locals(forms=dict, form=RecordCodec, newest="unsigned long long", table=int, key=bytes,
                    body=bytes, stored=bytes, outcome=Py_ssize_t, news=Py_ssize_t)
     cpdef Py_ssize_t apply_records(self, object link, list records, long long wall) except -2
     cdef object _update_digests_after_merge(
-        self, RecordCodec form, int table, bytes key, bytes old, bytes new
+        self, RecordCodec codec, int table, bytes key, bytes old, bytes new
     )

@@ -16,7 +16,14 @@ from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, Record, decode_records, encode_records
 from proxy.cluster.link import REJECT_LOG_INTERVAL_MS, LinkEvent, LinkState, PeerLink
 from proxy.cluster.membership import Membership
-from proxy.cluster.messages import DATA_HEAD, FrameKind, Hello, ReplicationAck, Welcome, unpack
+from proxy.cluster.messages import (
+    DATA_HEADER_STRUCT,
+    FrameKind,
+    Hello,
+    ReplicationAck,
+    Welcome,
+    unpack,
+)
 from proxy.cluster.settings import ClusterProtocolSettings
 from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs, ReplicatedTables
 from proxy.cluster.wire import ClusterOutbox
@@ -29,7 +36,7 @@ CHANGE_BATCH_SIZE = 4_096
 SCAN_BATCH_SIZE = 1_024
 MAX_CHECKPOINTS = 4_096
 # result of `Replication.apply_records` for a delta record whose static part is missing
-INCOMPLETE = -1
+FULL_RECORD_NEEDED = -1
 # Cython compiles these to C constants.
 MAX_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
 BATCH_BYTES = bounds.BATCH_BYTES
@@ -65,12 +72,12 @@ class Replication:
         # if True, tombstones are dropped as soon as every node has them
         self.is_low_on_space = False
         self.scan_cursor = 0  # next scan cursor, or -1 when the scan is complete
-        self.is_drained = False  # True if the digests include every local change
-        self.stable_ms = 0
+        self.are_digests_current = False  # True if the digests include every local change
+        self.replicated_until_ms = 0
         # (backlog position, wall clock time)
         self._checkpoints: deque[tuple[int, int]] = deque(maxlen=MAX_CHECKPOINTS)
         self.encoder = ChangeEncoder(self.digests, store.codecs, self.disabled)
-        self._batches: dict[tuple[int, bool], Batch] = {}
+        self._batch_cache: dict[tuple[int, bool], Batch] = {}
         self.supports_quotas = False  # takes part in gateway channel quotas
         self._hello_count = 0
 
@@ -78,7 +85,7 @@ class Replication:
 
     @property
     def are_digests_complete(self) -> bool:
-        """True once the initial scan has added all local records to the anti-entropy digests."""
+        """True once all local records are included in the checksums that nodes compare."""
         return self.scan_cursor < 0
 
     def process_local_changes(self, now: int, wall: int) -> bool:
@@ -87,16 +94,16 @@ class Replication:
         Return True if work remains and this method should be called again without waiting.
         """
         if self.scan_cursor >= 0:
-            self._scan()
-        self._batches.clear()
+            self._scan_records_into_digests()
+        self._batch_cache.clear()
         more = self._read_changes(now)
-        self.is_drained = not more and self.are_digests_complete
-        self._update_stable_time(wall)
+        self.are_digests_current = not more and self.are_digests_complete
+        self._update_replicated_until(wall)
         for link in self.links.values():
             more |= self._send_batches(link, now)
         return more or self.scan_cursor >= 0
 
-    def _scan(self) -> None:
+    def _scan_records_into_digests(self) -> None:
         """Add the next batch of local records to the checksums that nodes compare with each other.
 
         A full scan is needed at startup and after local changes were missed.
@@ -123,7 +130,7 @@ class Replication:
     def schedule_resync(self, now: int) -> None:
         """Schedule an immediate data comparison with every peer, to fetch missing records."""
         for link in self.links.values():
-            link.receiver.handle_event(LinkEvent.MISSED)
+            link.receiver.handle_event(LinkEvent.CHANGES_MISSED)
             link.receiver.resync_at = now
 
     def _restart_scan(self) -> None:
@@ -154,7 +161,7 @@ class Replication:
         frames = 0
         while link.next_hop and sending.may_send(self.backlog.head):
             if sending.sent < self.backlog.tail:
-                self._skip_ahead(link, now)
+                self._skip_to_newest_change(link, now)
                 return True
             if frames == 8:
                 return True  # yield to the bus and the other peers
@@ -169,7 +176,7 @@ class Replication:
         head = self.backlog.head
         return any(link.next_hop and link.sender.may_send(head) for link in self.links.values())
 
-    def _skip_ahead(self, link: PeerLink, now: int) -> None:
+    def _skip_to_newest_change(self, link: PeerLink, now: int) -> None:
         """Make a peer's change stream continue from the newest change, skipping older ones.
 
         The peer is told the new position with an unsolicited WELCOME frame. If it was behind, it
@@ -181,35 +188,37 @@ class Replication:
         )
         self.wire.counters["skips"] += 1
 
-    def _get_batch(self, after: int, may_be_brief: bool) -> Batch:
-        """Return a batch of the local changes that follow the backlog position `after`.
+    def _get_batch(self, start_position: int, allow_deltas: bool) -> Batch:
+        """Return a batch of the local changes that follow the backlog position `start_position`.
 
-        If `may_be_brief` is True, the batch may hold only the changed part of a record. That is
+        If `allow_deltas` is True, the batch may hold only the changed part of a record. That is
         allowed for a first transmission to a synced peer; a retransmission always uses full
         records.
         """
-        batch = self._batches.get((after, may_be_brief))
+        batch = self._batch_cache.get((start_position, allow_deltas))
         if batch is None:
-            batch = self.encoder.batches.get(after) if may_be_brief else None
+            batch = self.encoder.batches.get(start_position) if allow_deltas else None
             if batch is None:
-                batch = self._build_full_batch(after, may_be_brief)
-            self._batches[after, may_be_brief] = batch
+                batch = self._build_full_batch(start_position, allow_deltas)
+            self._batch_cache[start_position, allow_deltas] = batch
             self.wire.counters["records"] += batch[3]
             self.wire.counters["briefs"] += batch[4]
         return batch
 
-    def _build_full_batch(self, after: int, up_to_now: bool) -> Batch:
+    def _build_full_batch(self, start_position: int, up_to_now: bool) -> Batch:
         """Build a batch of full records from the backlog.
 
         A record that changed several times appears once, in its current state.
         """
         limit = MAX_BATCH_RECORDS
-        if up_to_now and after < self.encoder.start:
-            limit = min(limit, self.encoder.start - after)  # this iteration's batches start there
+        if up_to_now and start_position < self.encoder.start:
+            limit = min(
+                limit, self.encoder.start - start_position
+            )  # this iteration's batches start there
         records: dict[BacklogEntry, bytes] = {}
-        upto = after
+        upto = start_position
         size = 0
-        for note in self.backlog.changes_since(after, limit):
+        for note in self.backlog.changes_since(start_position, limit):
             upto += 1
             table, key = note
             body = (
@@ -221,13 +230,13 @@ class Replication:
                 if size >= BATCH_BYTES:
                     break
         told = [(table, key, body) for (table, key), body in records.items()]
-        data = encode_records(DATA_HEAD.pack(after), told)
+        data = encode_records(DATA_HEADER_STRUCT.pack(start_position), told)
         return upto, data, crc32(data), len(told), 0
 
-    def _update_stable_time(self, wall: int) -> None:
-        """Update `stable_ms`, the time up to which all local changes have reached every peer."""
+    def _update_replicated_until(self, wall: int) -> None:
+        """Update the wall-clock time up to which all local changes have reached every peer."""
         # ACKs do not cover the changes of a disabled table
-        if not self.is_drained or self.disabled:
+        if not self.are_digests_current or self.disabled:
             return
         head = self.backlog.head
         if not self._checkpoints or self._checkpoints[-1][0] < head:
@@ -237,12 +246,12 @@ class Replication:
             return
         least = min((link.sender.acked for link in links), default=head)
         if least >= head:
-            self.stable_ms = max(self.stable_ms, wall)
+            self.replicated_until_ms = max(self.replicated_until_ms, wall)
             return
         while len(self._checkpoints) > 1 and self._checkpoints[1][0] <= least:
             self._checkpoints.popleft()
         if self._checkpoints[0][0] <= least:
-            self.stable_ms = max(self.stable_ms, self._checkpoints[0][1])
+            self.replicated_until_ms = max(self.replicated_until_ms, self._checkpoints[0][1])
 
     # -- handshake ---------------------------------------------------------------------------------
 
@@ -276,10 +285,10 @@ class Replication:
         sending = link.sender
         if sending.started and (sending.is_peer_synced or sending.acked < self.backlog.head):
             return
-        since = sending.progress_at if sending.started else link.hello_wait_since
+        since = sending.last_progress_at if sending.started else link.hello_wait_since
         if now - since >= 2 * self.settings.timers.hello_retry_ms:
             link.hello_wait_since = now
-            self._skip_ahead(link, now)
+            self._skip_to_newest_change(link, now)
             self.wire.counters["reminders"] += 1
 
     def on_hello(self, link: PeerLink, frame: Frame, now: int, wall: int) -> None:
@@ -296,7 +305,7 @@ class Replication:
         )
         link.optional_tables = hello.optional_tables
         self.negotiate_optional_tables(now)
-        link.stall_reason = self._incompatibility(hello)
+        link.stall_reason = self._incompatibility_reason(hello)
         if link.stall_reason:
             self._reject_hello(link, now)
             return
@@ -309,7 +318,7 @@ class Replication:
         welcome = Welcome(hello.hello_id, start, resumed)
         self.wire.send_frame(link, FrameKind.WELCOME, 0, welcome.encode())
 
-    def _incompatibility(self, hello: Hello) -> str:
+    def _incompatibility_reason(self, hello: Hello) -> str:
         """Return why a HELLO's sender cannot replicate with this node, or "" if it can."""
         tables = tuple(sorted(self.settings.tables))
         if hello.replicated_tables != tables:
@@ -344,10 +353,10 @@ class Replication:
             if following.accepts_changes and welcome.stream_position > following.position:
                 following.position = welcome.stream_position
                 following.resync_at = now
-                following.handle_event(LinkEvent.MISSED)
+                following.handle_event(LinkEvent.CHANGES_MISSED)
                 self.wire.counters["skipped"] += 1
             elif following.accepts_changes and welcome.stream_position == following.position:
-                link.owes_ack = True  # nothing is missing
+                link.is_ack_pending = True  # nothing is missing
             return
         if following.state != LinkState.GREETING or welcome.hello_id != following.hello_id:
             return
@@ -357,8 +366,8 @@ class Replication:
         else:
             following.position = welcome.stream_position
             following.resync_at = now
-            following.handle_event(LinkEvent.FRESH)
-        link.owes_ack = True
+            following.handle_event(LinkEvent.RESUME_FAILED)
+        link.is_ack_pending = True
 
     # -- changes from peers ------------------------------------------------------------------------
 
@@ -367,25 +376,25 @@ class Replication:
 
         The batch is acknowledged only after its records have been stored.
         """
-        (after,) = unpack(DATA_HEAD, frame.body, 0)
-        records = decode_records(frame.body, DATA_HEAD.size)
+        (after,) = unpack(DATA_HEADER_STRUCT, frame.body, 0)
+        records = decode_records(frame.body, DATA_HEADER_STRUCT.size)
         self.validate_records(records)
         following = link.receiver
         if not following.accepts_changes:
             return
         verdict = following.classify_batch(after, frame.sequence)
         done = self.apply_records(link, records, wall) if verdict > 0 else 0
-        if verdict < 0 or done == INCOMPLETE:
+        if verdict < 0 or done == FULL_RECORD_NEEDED:
             link.has_gap = True
             self.wire.counters["gaps" if verdict < 0 else "incomplete"] += 1
         elif verdict > 0:
             if not done:
                 if following.quarantined_version:
                     return  # no ACK, so the peer retransmits it
-                following.handle_event(LinkEvent.MISSED)
+                following.handle_event(LinkEvent.CHANGES_MISSED)
                 following.resync_at = now + self.settings.timers.first_resync_ms
             following.position = frame.sequence
-        link.owes_ack = True
+        link.is_ack_pending = True
 
     def validate_records(self, records: list[Record]) -> None:
         """Validate all records before any is applied; raise `BadFrame` if one is malformed."""
@@ -399,8 +408,8 @@ class Replication:
         """Merge the records received from a peer into the local tables.
 
         On success, return 1 plus the number of records that changed local data. Return 0 if a
-        record could not be applied. Return `INCOMPLETE` if the peer sent only the changed part of a
-        record and the whole record is needed.
+        record could not be applied. Return `FULL_RECORD_NEEDED` if the peer sent only the changed
+        part of a record and the whole record is needed.
         """
         forms = self.store.codecs
         for table, _, body in records:
@@ -409,7 +418,7 @@ class Replication:
             if not self.clock.observe_peer_version(
                 newest, wall
             ) and not self._is_clock_lead_allowed(link, newest, wall):
-                self._quarantine(link, newest, wall)
+                self._quarantine_future_version(link, newest, wall)
                 return 0
         if link.receiver.quarantined_version:
             link.receiver.quarantined_version = 0
@@ -432,7 +441,7 @@ class Replication:
                 outcome = 0
                 break
             except DeltaBaseMissing:
-                outcome = INCOMPLETE
+                outcome = FULL_RECORD_NEEDED
                 break
             if stored is not None:
                 news += 1
@@ -445,21 +454,21 @@ class Replication:
         return 1 + news
 
     def _update_digests_after_merge(
-        self, form: RecordCodec, table: int, key: bytes, old: bytes | None, new: bytes
+        self, codec: RecordCodec, table: int, key: bytes, old: bytes | None, new: bytes
     ) -> None:
         """Update the record checksums after a peer's record was merged into the local one.
 
         If the local record had a change that was not yet sent to the peers, queue it now. The
         normal change detection would skip it later, because the checksums then already include it.
         """
-        if form.was_combined and old is not None:
-            form.compute_fingerprints(old)
+        if codec.was_combined and old is not None:
+            codec.compute_fingerprints(old)
             if not self.digests.is_record_unchanged(
-                table, key, form.live_fingerprint, form.dead_fingerprint
+                table, key, codec.live_fingerprint, codec.dead_fingerprint
             ):
                 self.backlog.add(table, key)
-        form.compute_fingerprints(new)
-        self.digests.update_record(table, key, form.live_fingerprint, form.dead_fingerprint)
+        codec.compute_fingerprints(new)
+        self.digests.update_record(table, key, codec.live_fingerprint, codec.dead_fingerprint)
 
     def _is_clock_lead_allowed(self, link: PeerLink, version: int, wall: int) -> bool:
         """Return True if a peer's record is acceptable although its timestamp is in the future.
@@ -472,7 +481,7 @@ class Replication:
             most = self.membership.allowed_clock_lead_ms(link.peer, most)
         return (version >> 16) <= wall + most
 
-    def _quarantine(self, link: PeerLink, version: int, wall: int) -> None:
+    def _quarantine_future_version(self, link: PeerLink, version: int, wall: int) -> None:
         lead = (version >> 16) - wall
         if not link.receiver.quarantined_version:
             text = f"node {link.peer} sends versions {lead} ms ahead of our clock"
@@ -499,20 +508,20 @@ class Replication:
             sending.is_peer_synced = False  # send no delta records until it is synced again
             sending.rewind_for_retransmit(position, now)
         else:
-            self._skip_ahead(link, now)
+            self._skip_to_newest_change(link, now)
 
     def send_pending_ack(self, link: PeerLink) -> None:
         """Acknowledge the record changes received from a peer in this event loop iteration.
 
         One cluster ACK frame covers all of them.
         """
-        if not link.owes_ack:
+        if not link.is_ack_pending:
             return
         following = link.receiver
         whole = following.state == LinkState.FOLLOWING and not link.has_gap and not self.disabled
         ack = ReplicationAck(following.epoch, self.settings.window, link.has_gap, whole)
         self.wire.send_frame(link, FrameKind.ACK, following.position, ack.encode())
-        link.owes_ack = link.has_gap = False
+        link.is_ack_pending = link.has_gap = False
 
     # -- expiry of records and tombstones ----------------------------------------------------------
 
@@ -554,7 +563,7 @@ class Replication:
         The value includes a margin for clock skew. Ended dialogs with a lower version can be
         dropped, because no node can still send an older state.
         """
-        stable = self.stable_ms
+        stable = self.replicated_until_ms
         for peer in self.membership.peers.values():
             stable = min(
                 stable,

@@ -129,6 +129,6 @@ def _peer_status(cluster: Cluster, link: PeerLink, now: int) -> StatusDict:
         if sending.started
         else None,
         "lag_ms": sending.ack_wait_ms(now),
-        "equal_ms_ago": now - link.verified_at if link.verified_at >= 0 else None,
+        "equal_ms_ago": now - link.digests_matched_at if link.digests_matched_at >= 0 else None,
         "trouble": link.stall_reason,
     }

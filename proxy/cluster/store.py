@@ -34,12 +34,12 @@ class ReplicatedTables(Protocol):
         """
 
     def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
-        """Pass the current state of the next changed records to the encoder `encoder`.
+        """Pass the current state of up to `limit` locally changed records to `encoder`.
 
-        Return the number of change ring entries read; `limit` means that there may be more. Return
-        `CHANGES_LOST` if changes were lost and a full rescan is needed.
-
-        Changes made by `merge_peer_record` may be omitted, because the caller already knows them.
+        The changes come from the change ring, the shared log of table writes. Return the number of
+        log entries read; if it equals `limit`, there may be more. Return `CHANGES_LOST` if entries
+        were lost and the tables must be rescanned. Changes made by `merge_peer_record` may be
+        omitted, because the calling code already knows them.
         """
 
     def read_record(self, table: int, key: bytes) -> bytes | None:
@@ -51,10 +51,10 @@ class ReplicatedTables(Protocol):
     def merge_peer_record(
         self, table: int, key: bytes, body: bytes, horizon: ExpiryCutoffs
     ) -> bytes | None:
-        """Merge a peer's `body` into the local record and return the stored result.
+        """Merge a peer's copy of a record (`body`) into the local one and return the stored result.
 
-        Return None if nothing changed. `TableFull`, `LockTimeout` and `DeltaBaseMissing` leave the
-        record unchanged.
+        Return None if nothing changed. `horizon` holds the cutoffs for expired records and
+        tombstones. `TableFull`, `LockTimeout` and `DeltaBaseMissing` leave the record unchanged.
         """
 
     def scan_records(self, cursor: int, limit: int) -> tuple[list[Record], int]:

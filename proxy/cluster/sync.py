@@ -36,7 +36,7 @@ from dataclasses import dataclass, field
 
 from proxy.cluster.digests import digest_bucket_index, hash_bytes
 from proxy.cluster.frames import Record, encode_records
-from proxy.cluster.messages import SNAPSHOT_HEAD, SnapshotEnd
+from proxy.cluster.messages import SNAPSHOT_HEADER_STRUCT, SnapshotEnd
 from proxy.cluster.store import ReplicatedTables
 from proxy.limits import bounds
 from proxy.shm.mixing import hash_words, mix64
@@ -45,7 +45,7 @@ from proxy.shm.mixing import hash_words, mix64
 SCAN_BATCH_SIZE = 64
 SCANS_PER_ITERATION = 8
 FRAMES_PER_ITERATION = 1
-_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
+_MAX_BATCH_RECORDS = bounds.MAX_BATCH_RECORDS
 _SNAPSHOT_BYTES = bounds.SNAPSHOT_BYTES
 _U64_MASK = 0xFFFF_FFFF_FFFF_FFFF  # a literal this large would be compiled to a Python int
 
@@ -58,13 +58,14 @@ def snapshot_checksum(records: list[Record]) -> int:
     return total
 
 
-def _filter_by_bucket(records: list[Record], wanted: bytes) -> list[Record]:
+def _filter_by_bucket(records: list[Record], bucket_mask: bytes) -> list[Record]:
     """Return the records that belong in a snapshot because their checksum bucket differs.
 
-    `wanted` has one byte per bucket, which is 1 if the peer's checksum differs from the local one.
+    `bucket_mask` has one byte per bucket, which is 1 if the peer's checksum differs from the local
+    one.
     """
     found: list[Record] = []
-    p = wanted
+    p = bucket_mask
     for record in records:
         table, key, _ = record
         if p[digest_bucket_index(table, key)]:
@@ -79,7 +80,7 @@ def count_records_fitting_frame(records: list[Record]) -> int:
     for _, key, body in records:
         size += len(key) + len(body)
         taken += 1
-        if size >= _SNAPSHOT_BYTES or taken == _BATCH_RECORDS:
+        if size >= _SNAPSHOT_BYTES or taken == _MAX_BATCH_RECORDS:
             break
     return taken
 
@@ -101,12 +102,12 @@ class IncomingSnapshot:
     is_ack_pending: bool = False
     has_missing_frames: bool = False  # the pending SYNC_ACK requests a retransmission
 
-    def accept_frame(self, number: int, records: list[Record], now: int) -> bool:
+    def accept_frame(self, frame_number: int, records: list[Record], now: int) -> bool:
         """Add a received snapshot frame to the running record count and checksum.
 
         Return False if the frame is out of order and must be ignored.
         """
-        if number != self.next_frame_number:
+        if frame_number != self.next_frame_number:
             return False
         self.next_frame_number += 1
         self.record_count += len(records)
@@ -115,13 +116,13 @@ class IncomingSnapshot:
         self.has_response = True
         return True
 
-    def is_complete(self, number: int, end: SnapshotEnd) -> bool:
+    def is_complete(self, frame_count: int, end_message: SnapshotEnd) -> bool:
         """Return True if the whole snapshot has arrived.
 
         The frame count, record count and checksum must all match those in the peer's SNAPSHOT_END
         message.
         """
-        return (number, end.record_count, end.digest) == (
+        return (frame_count, end_message.record_count, end_message.digest) == (
             self.next_frame_number,
             self.record_count,
             self.digest,
@@ -150,7 +151,10 @@ class OutgoingSnapshot:
     last_sent_at: int = 0
 
     def next_frames(self, store: ReplicatedTables, window: int) -> list[tuple[int, bytes]]:
-        """Return the next snapshot frames to send, as (number, body), within the window."""
+        """Return the next frames of the snapshot to send, as (frame number, body).
+
+        At most `window` frames may be unacknowledged at a time.
+        """
         fresh: list[tuple[int, bytes]] = []
         scans = 0
         while (
@@ -184,7 +188,7 @@ class OutgoingSnapshot:
         del self.unsent_records[:taken]
         frame = (
             self.next_frame_number,
-            encode_records(SNAPSHOT_HEAD.pack(self.request_id), records),
+            encode_records(SNAPSHOT_HEADER_STRUCT.pack(self.request_id), records),
         )
         self.next_frame_number += 1
         self.record_count += taken
@@ -205,15 +209,22 @@ class OutgoingSnapshot:
 
 
 def choose_snapshot_source(
-    node: int, needy: list[int], synced: set[int], load: dict[int, int], has_baseline: bool
+    node: int,
+    peers_due_for_sync: list[int],
+    synced_peers: set[int],
+    load: dict[int, int],
+    has_baseline: bool,
 ) -> int:
-    """Return the peer to request the next snapshot from, or 0 if there is none.
+    """Return the peer from which to request the next data snapshot, or 0 if there is none.
 
     A node that has no complete copy of the data yet prefers the synced peer with the fewest
     snapshots to serve. Ties depend on the node ID, which spreads nodes that join together.
-    Otherwise the choice is among `needy`, the peers that are due for a digest comparison.
+
+    Any other node chooses among the peers with which it is due to compare its data.
     """
-    donors = sorted(synced) if not has_baseline and synced else sorted(needy)
+    donors = (
+        sorted(synced_peers) if not has_baseline and synced_peers else sorted(peers_due_for_sync)
+    )
     if not donors:
         return 0
     start = node % len(donors)

@@ -64,30 +64,34 @@ class SharingTags:
         Return the tag's new epoch, a number that increases with every change so that the latest
         activation wins on all nodes.
         """
-        return self._set_holder(name, wall, self.node)
+        return self._set_active_node(name, wall, self.node)
 
-    def restore_saved_state(self, name: str, epoch: int, holder: int) -> None:
+    def restore_saved_state(self, name: str, epoch: int, active_node: int) -> None:
         """Restore a sharing tag's saved state after the clusterer process restarts.
 
         The restored state does not count as a new activation, so a peer that was activated in the
         meantime keeps the tag.
         """
         if name in self._tags and self.is_newer_epoch(epoch, self._tags[name].epoch):
-            self._tags[name] = SharingTagState(epoch, holder)
+            self._tags[name] = SharingTagState(epoch, active_node)
 
     def step_down(self, name: str, wall: int) -> int:
         """Release a sharing tag after losing the virtual IP, and return the tag's epoch.
 
         No node is active until one is activated. Nothing changes if this node was not active.
         """
-        return self._set_holder(name, wall, 0) if self.is_active(name) else self._tags[name].epoch
+        return (
+            self._set_active_node(name, wall, 0) if self.is_active(name) else self._tags[name].epoch
+        )
 
-    def _set_holder(self, name: str, wall: int, holder: int) -> int:
+    def _set_active_node(self, name: str, wall: int, active_node: int) -> int:
         stamp = max(wall, (self._tags[name].epoch >> NODE_BITS) + 1)
-        self._tags[name] = SharingTagState(stamp << NODE_BITS | self.node, holder)
+        self._tags[name] = SharingTagState(stamp << NODE_BITS | self.node, active_node)
         return self._tags[name].epoch
 
-    def on_peer_tag(self, name: str, epoch: int, holder: int, wall: int, lead_ms: int = 0) -> bool:
+    def on_peer_tag(
+        self, name: str, epoch: int, active_node: int, wall: int, lead_ms: int = 0
+    ) -> bool:
         """Adopt a sharing tag's state from a peer's heartbeat if it is newer than ours.
 
         Return True if the local state changed. A state with a timestamp too far in the future is
@@ -97,17 +101,19 @@ class SharingTags:
         if tag is None or not self.is_newer_epoch(epoch, tag.epoch):
             return False
         latest = wall + max(self.max_lead_ms, lead_ms)
-        if epoch >> NODE_BITS > latest or holder not in (0, epoch & NODE_MASK):
+        if epoch >> NODE_BITS > latest or active_node not in (0, epoch & NODE_MASK):
             return False
-        self._tags[name] = SharingTagState(epoch, holder)
-        if holder == self.node:
+        self._tags[name] = SharingTagState(epoch, active_node)
+        if active_node == self.node:
             # This node held the tag before it restarted and has not been activated since.
-            self._set_holder(name, wall, 0)
+            self._set_active_node(name, wall, 0)
         return True
 
-    def is_newer_epoch(self, epoch: int, known: int) -> bool:
-        """Return True if a sharing tag state with `epoch` is newer than one with `known`."""
-        return epoch > known
+    def is_newer_epoch(self, epoch: int, known_epoch: int) -> bool:
+        """Return True if `epoch`, the version of a sharing tag's state, is newer than
+        `known_epoch`.
+        """
+        return epoch > known_epoch
 
     def heartbeat_entries(self) -> list[tuple[str, int, int]]:
         """Return the sharing tag states to announce in this node's heartbeats.

@@ -27,12 +27,12 @@ class ClusterOutbox:
         self.counters: Counter[str] = Counter()
 
     def send_frame(
-        self, link: PeerLink, kind: FrameKind, sequence: int, body: bytes, body_sum: int = -1
+        self, link: PeerLink, kind: FrameKind, sequence: int, body: bytes, body_crc: int = -1
     ) -> None:
         """Queue a frame for a peer through its current next hop; drop it if there is none."""
         if link.next_hop:
             self._queue_frame(
-                link.next_hop, DATA_CHANNEL, kind, link.peer, sequence, body, body_sum
+                link.next_hop, DATA_CHANNEL, kind, link.peer, sequence, body, body_crc
             )
 
     def send_heartbeat(self, peers: tuple[int, ...], sequence: int, body: bytes) -> None:
@@ -44,7 +44,7 @@ class ClusterOutbox:
             )
 
     def send_bye(self, peers: tuple[int, ...], body: bytes) -> None:
-        """Queue a BYE frame directly to every peer."""
+        """Queue a cluster BYE frame to every peer, announcing this node's shutdown."""
         for peer in peers:
             self._queue_frame(peer, HEARTBEAT_CHANNEL, FrameKind.BYE, peer, 0, body, -1)
 
@@ -62,11 +62,11 @@ class ClusterOutbox:
         peer: int,
         sequence: int,
         body: bytes,
-        body_sum: int,
+        body_crc: int,
     ) -> None:
         settings = self.settings
         frame = Frame(kind, settings.cluster, settings.node, peer, self.epoch, sequence, body)
-        self.outbox.append((hop, channel, encode(frame, body_sum)))
+        self.outbox.append((hop, channel, encode(frame, body_crc)))
 
     def log_event(self, event: str, detail: str) -> None:
         """Queue an event for the log, unless the event queue is full."""

@@ -45,7 +45,7 @@ cdef class Branch(TransactionUser):
     cdef public bytes responder_address
     cdef public tuple edits
     cdef public bint has_provisional
-    cdef public double rang_at
+    cdef public double ringing_since
     cdef public BranchOwner context
     cdef readonly int breadth
     cdef public int state
@@ -72,5 +72,5 @@ cdef class Branch(TransactionUser):
 @cython.locals(target=Target, groups=list)
 cpdef list group_by_q(list targets)
 @cython.locals(value=bytes)
-cpdef bytes responder_nat_address(Message response, Target target, Address seen)
-cpdef bytes address_after_rebinding(Message response, Target target, Address seen)
+cpdef bytes responder_nat_address(Message response, Target target, Address destination)
+cpdef bytes address_after_rebinding(Message response, Target target, Address destination)

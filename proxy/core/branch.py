@@ -35,9 +35,9 @@ from proxy.transaction.layer import Transaction, TransactionUser
 
 # Preferred 4xx responses: they tell the caller how to resubmit (§16.7 step 6).
 PREFERRED_4XX = (401, 407, 415, 420, 484)
-CHALLENGES = (401, 407)
+CHALLENGE_STATUSES = (401, 407)
 FLOW_FAILED = 430  # RFC 5626 §11.6
-UNREACHED_STATUSES = (408, FLOW_FAILED)
+UNREACHABLE_STATUSES = (408, FLOW_FAILED)
 
 
 class BranchOwner:
@@ -74,9 +74,8 @@ class BranchOwner:
         """Handle the result of a branch's DNS lookup."""
 
     def on_slow_response(self, now: float) -> None:
-        """Handle the notice that a branch has had no response for some time.
-
-        This is not a timeout: the branch keeps waiting.
+        """Handle a branch whose request has had no response for some time. This is not a timeout:
+        the branch keeps waiting.
         """
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
@@ -105,7 +104,7 @@ class Branch(TransactionUser):
         self.responder_address = b""  # the responder's real address if its Contact is not reachable
         self.edits: tuple[tuple[int, bytes | None], ...] = ()  # header edits that pass it on
         self.has_provisional = False  # a provisional response was received
-        self.rang_at = 0.0  # time of the first 18x that counts as ringing
+        self.ringing_since = 0.0  # time of the first 18x that counts as ringing
         self.context: BranchOwner | None = context
         self.breadth = breadth
         self.state = LOCATING
@@ -137,8 +136,8 @@ class Branch(TransactionUser):
         """
         self.has_provisional = True
         context = self.context
-        if self.rang_at == 0 and 180 <= status < 190 and context is not None:
-            self.rang_at = 0.0 if status == context.ignored_ring_status else now
+        if self.ringing_since == 0 and 180 <= status < 190 and context is not None:
+            self.ringing_since = 0.0 if status == context.ignored_ring_status else now
         return status
 
     def on_response_received(self, client: Transaction, response: Message, now: float) -> None:
@@ -246,7 +245,7 @@ def _response_rank(status: int) -> tuple[int, int]:
         return (1, status)
     if status in PREFERRED_4XX:
         return (status // 100 + 1, PREFERRED_4XX.index(status))
-    if status in UNREACHED_STATUSES:
+    if status in UNREACHABLE_STATUSES:
         return (5, 999)  # only a timeout: any other 4xx is more informative
     if status == 503:
         return (6, 999)
@@ -263,11 +262,11 @@ def merge_challenge_headers(chosen: Message, others: Sequence[Message]) -> bytes
 
     They are collected from the 401 and 407 responses of the other branches (§16.7 step 7).
     """
-    if chosen.status not in CHALLENGES:
+    if chosen.status not in CHALLENGE_STATUSES:
         return b""
     lines: list[bytes] = []
     for response in others:
-        if response is chosen or response.status not in CHALLENGES:
+        if response is chosen or response.status not in CHALLENGE_STATUSES:
             continue
         for value in response.headers(WWW_AUTHENTICATE):
             lines.append(b"WWW-Authenticate: " + value + b"\r\n")
@@ -276,21 +275,25 @@ def merge_challenge_headers(chosen: Message, others: Sequence[Message]) -> bytes
     return b"".join(lines)
 
 
-def responder_nat_address(response: Message, target: Target, seen: Address) -> bytes:
+def responder_nat_address(response: Message, target: Target, destination: Address) -> bytes:
     """Return the address behind which a responding phone is reached, for NAT traversal.
 
-    `seen` is the address that the request was sent to. The result is empty if the Contact of the
-    response is reachable as it is.
+    `destination` is the address that the request was sent to. The result is empty if the Contact of
+    the response is reachable as it is.
     """
     value = response.header(CONTACT)
-    if value is None or target.path or (not target.received and uri_has_host(value, seen.host)):
+    if (
+        value is None
+        or target.path
+        or (not target.received and uri_has_host(value, destination.host))
+    ):
         return b""
     return real_address_for_contact(
-        contact_uri(value), target.uri if target.received else b"", seen
+        contact_uri(value), target.uri if target.received else b"", destination
     )
 
 
-def address_after_rebinding(response: Message, target: Target, seen: Address) -> bytes:
+def address_after_rebinding(response: Message, target: Target, destination: Address) -> bytes:
     """Detect that a callee's NAT mapping has changed, and return its real address.
 
     This is the case if the response's Contact has the host that was called but another port: the
@@ -300,11 +303,11 @@ def address_after_rebinding(response: Message, target: Target, seen: Address) ->
     contact = remote_target(response)
     if (
         not contact
-        or parse_uri(contact).host != seen.host
-        or not _uri_matches_address(target.uri, seen)
+        or parse_uri(contact).host != destination.host
+        or not _uri_matches_address(target.uri, destination)
     ):
         return b""
-    return b"" if _uri_matches_address(contact, seen) else seen.uri_target
+    return b"" if _uri_matches_address(contact, destination) else destination.uri_target
 
 
 def _uri_matches_address(uri: bytes, address: Address) -> bool:

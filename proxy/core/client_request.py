@@ -62,7 +62,8 @@ class ClientRequest(TransactionUser):
         self.client: Transaction | None = None
         self.ack_datagram = b""
         self.finished = False
-        self.may_reach: Callable[[Address], bool] | None = None  # asked before it is sent
+        # asked before it is sent
+        self.is_destination_allowed: Callable[[Address], bool] | None = None
 
     @property
     def branch(self) -> bytes:
@@ -100,8 +101,8 @@ class ClientRequest(TransactionUser):
             return
         self.worker.resolve(hop.host, hop.port, hop.transport, self._on_resolved)
 
-    def _on_resolved(self, located: NextHopResult) -> None:
-        self.addresses = located.targets
+    def _on_resolved(self, dns_result: NextHopResult) -> None:
+        self.addresses = dns_result.targets
         if self.addresses:
             self._send(self.addresses[self.address_index % len(self.addresses)])
         else:
@@ -110,7 +111,7 @@ class ClientRequest(TransactionUser):
     def _send(self, address: Address) -> None:
         worker = self.worker
         layer = worker.layer
-        if self.may_reach is not None and not self.may_reach(address):
+        if self.is_destination_allowed is not None and not self.is_destination_allowed(address):
             self.report_final_status(FORBIDDEN)
             return
         listener = worker.identity.select_listener(address, self.preferred_listener, 0)

@@ -13,18 +13,18 @@ CSEQ_SHIFT_PARAM = b";callee-cseq="
 MAX_CSEQ_SHIFT = MAX_CHALLENGES  # each challenge of a gateway adds 1
 
 
-def increase_cseq(relay: Relay, by: int) -> None:
-    """Increase the CSeq of a forwarded request by `by`, e.g. to resend it with credentials.
+def increase_cseq(relay: Relay, increment: int) -> None:
+    """Increase the CSeq of a forwarded request by `increment`, e.g. to resend it with credentials.
 
     0 undoes the increase; responses with the higher CSeq are still translated back. The INVITE of a
     tracked call carries the increase in its Record-Route, for a node that lacks the dialog record.
     """
     message = relay.message
     relay.original_cseq = message.cseq
-    value = b"%d %b" % (message.cseq + by, message.method.encode())
+    value = b"%d %b" % (message.cseq + increment, message.method.encode())
     relay.header_changes().set_line_value(message.first_header_index(CSEQ), value)
     if relay.invite and relay.dialog is not None and not message.to_tag:
-        relay.party_tokens = b"%b%d" % (CSEQ_SHIFT_PARAM, by) if by > 0 else b""
+        relay.party_tokens = b"%b%d" % (CSEQ_SHIFT_PARAM, increment) if increment > 0 else b""
 
 
 def read_cseq_shift(route: bytes) -> int:

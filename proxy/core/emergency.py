@@ -18,7 +18,7 @@ if not cython.compiled:
     from proxy.sip.grammar import find_byte, skip_digits
 
 DEFAULT_EMERGENCY_NAMES = (b"112", b"911", b"urn:service:sos", b"esnet")  # default
-SOS = re.compile(rb"urn:service:sos(?![\w-])", re.IGNORECASE)  # RFC 5031
+SOS_URN_PATTERN = re.compile(rb"urn:service:sos(?![\w-])", re.IGNORECASE)  # RFC 5031
 RAW_SCAN_BYTES = 2_048  # bytes searched in an unparsed datagram
 
 
@@ -72,7 +72,9 @@ class EmergencyMatcher:
         That is the user part of `uri`. A service URN has none, so it gets the first configured
         emergency number.
         """
-        is_sos = uri.scheme == b"urn" and (SOS.match(uri.raw) or self._uri_pattern.match(uri.raw))
+        is_sos = uri.scheme == b"urn" and (
+            SOS_URN_PATTERN.match(uri.raw) or self._uri_pattern.match(uri.raw)
+        )
         return self.numbers[0] if is_sos and self.numbers else uri.user
 
     def is_emergency_number(self, user: bytes) -> bool:

@@ -29,7 +29,7 @@ cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT, CONTACT, DROP_REPLIES, FINAL, FL
 cdef int FWD_REPLIES, FWD_REQUESTS, MAX_RESOLVED_TARGETS, LOCATING, MAX_FORWARDS, PROCEEDING
 cdef int RESPONSE_TIMEOUT
 cdef int TM_LOCAL_REPLIES, TM_RELAYED_REPLIES, TM_UAC_TRANSACTIONS, TRANSACTIONS_REFUSED
-cdef bytes NOTHING
+cdef bytes EMPTY_BYTES
 
 cdef class ForkOwner(TransactionUser):
     cpdef on_all_branches_failed(self, Fork context, double now)
@@ -87,7 +87,7 @@ cdef class Fork(BranchOwner):
     cpdef cancel(self, bytes reason, double now)
     cpdef end_with_status(self, int status, double now)
     @cython.locals(calls=DialogObserver, heard=list, one=Branch)
-    cdef bint _yield_to_peer(self, double now) except *
+    cdef bint _end_if_handled_elsewhere(self, double now) except *
     @cython.locals(one=Branch)
     cdef list _unresponsive_branches(self)
     @cython.locals(branch=Branch, user=ForkOwner)
@@ -120,13 +120,13 @@ cdef class Fork(BranchOwner):
     @cython.locals(datagram=bytes, sent=bint)
     cpdef _forward_response(self, int status, Message message, Branch branch, double now)
     @cython.locals(message=Message, datagram=bytes)
-    cpdef _send_failure(self, Branch chosen, double now)
+    cpdef _send_failure(self, Branch best_branch, double now)
     @cython.locals(branch=Branch)
     cpdef free_failure_responses(self)
     @cython.locals(branches=list, branch=Branch)
-    cpdef Branch best_failed_branch(self, int first=*)
+    cpdef Branch best_failed_branch(self, int first_index=*)
     @cython.locals(chosen=Branch)
-    cpdef int best_failure_status(self, int first=*) except -1
+    cpdef int best_failure_status(self, int first_index=*) except -1
     cpdef int _local_status(self, int status) except -1
     @cython.locals(layer=TransactionLayer, datagram=bytes, key=bytes, way=int)
     cpdef _send_cancel(

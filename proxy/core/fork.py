@@ -60,8 +60,8 @@ from proxy.transaction.layer import Transaction, TransactionUser
 from proxy.transaction.timers import TimerOwner
 
 NULL_TRANSACTION_USER = TransactionUser()
-NOTHING = b""
-TAKEN_OVER = 500  # the final status of a dropped fork, which is never sent
+EMPTY_BYTES = b""
+TAKEN_OVER_STATUS = 500  # the final status of a dropped fork, which is never sent
 MAX_FORWARDS = 70  # for locally generated requests
 
 # Reason headers for CANCEL; without them a phone lists a missed call (RFC 3326 §3.1).
@@ -104,7 +104,7 @@ class Fork(BranchOwner):
         self.original_cseq = relay.original_cseq
         self.invite = relay.invite
         self.is_in_dialog = len(relay.message.to_tag) > 0  # True for an in-dialog request
-        self.dialog_key = self.dialog_id = NOTHING
+        self.dialog_key = self.dialog_id = EMPTY_BYTES
         self.calls: DialogObserver | None = None  # set if the dialog is tracked
         self.response_rewriter = None
         self.user: ForkOwner | None = user
@@ -402,7 +402,9 @@ class Fork(BranchOwner):
 
     def on_branch_failed(self, branch: Branch, status: int, now: float) -> None:
         """Handle a timeout or transport error: try the next address, or close the branch."""
-        if branch.state == FINAL or (branch.client is not None and self._yield_to_peer(now)):
+        if branch.state == FINAL or (
+            branch.client is not None and self._end_if_handled_elsewhere(now)
+        ):
             return
         if not self._try_next_address(branch, now):
             self.close_branch(branch, status, None, now)
@@ -438,7 +440,7 @@ class Fork(BranchOwner):
         branch.status = branch.failure_status = status
         if not self.final_status:
             branch.response = message
-            branch.failure_response = NOTHING if message is None else message.data
+            branch.failure_response = EMPTY_BYTES if message is None else message.data
         if (message is None or status == FLOW_FAILED) and not branch.is_abandoned:
             if branch.target.other_flow is not None:
                 self._try_other_flow(branch, now)
@@ -456,9 +458,9 @@ class Fork(BranchOwner):
                 self.drop_silently()
                 return
             if self._unresponsive_branches():
-                # before `_yield_to_peer`, which stops dialog updates
+                # before `_end_if_handled_elsewhere`, which stops dialog updates
                 self._report_branch_ended(branch, message)
-                if self._yield_to_peer(now):
+                if self._end_if_handled_elsewhere(now):
                     return
             self.on_no_open_branches(now)
         self._report_branch_ended(branch, message)
@@ -491,7 +493,7 @@ class Fork(BranchOwner):
         the responses.
         """
         if self.invite:
-            self._yield_to_peer(now)
+            self._end_if_handled_elsewhere(now)
         elif not self.final_status and not self.server.datagram:
             relay = self.relay
             trying = build_response(
@@ -557,30 +559,31 @@ class Fork(BranchOwner):
             self.free_failure_responses()
         self.response_rewriter = None
 
-    def _send_failure(self, chosen: Branch, now: float) -> None:
-        """Forward the failure response of the branch `chosen` to the caller (§16.7 steps 6 to 9).
+    def _send_failure(self, best_branch: Branch, now: float) -> None:
+        """Forward the failure response of the branch `best_branch` to the caller (§16.7 steps 6 to
+        9).
 
         A response is generated locally instead if the branch has none, or has one that must not be
         forwarded, such as 503.
         """
-        message = chosen.response
+        message = best_branch.response
         if message is None or message.status == 503 or (message.status == 408 and not self.invite):
             # a downstream 503 must not be forwarded (§16.7 step 6)
-            self._send_local_failure(self._local_status(chosen.status), now)
+            self._send_local_failure(self._local_status(best_branch.status), now)
             return
         counted = self.branches[self.discarded_branch_count :]
         others = [one.response for one in counted if one.response is not None]
         challenges = merge_challenge_headers(message, others) if len(others) > 1 else b""
         if not challenges:
-            self._forward_response(message.status, message, chosen, now)
+            self._forward_response(message.status, message, best_branch, now)
             return
         self.final_status = message.status
         if self.response_rewriter is not None:
             datagram = self.response_rewriter.rewrite_response(
-                message, chosen.target, challenges, chosen.edits
+                message, best_branch.target, challenges, best_branch.edits
             )
         else:
-            datagram = build_forwarded_response(message, chosen.edits, challenges)
+            datagram = build_forwarded_response(message, best_branch.edits, challenges)
         if self.hides_topology:
             datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, None)
         self.server.send_response(message.status, datagram, now)
@@ -591,16 +594,18 @@ class Fork(BranchOwner):
         """Free the stored failure responses, because timer C keeps branches for minutes."""
         for branch in self.branches:
             branch.response = None
-            branch.datagram = branch.failure_response = NOTHING
+            branch.datagram = branch.failure_response = EMPTY_BYTES
 
-    def best_failed_branch(self, first: int = 0) -> Branch:
+    def best_failed_branch(self, first_index: int = 0) -> Branch:
         """Return the branch with the best failure response; prefer 487 if the caller cancelled.
 
-        Only branches from index `first` on are considered, if there are any: those of a later
-        `relay()` call.
+        If the policy has called `relay()` again, `first_index` is the index of the first branch of
+        that attempt. Earlier branches are considered only if the attempt has none.
         """
-        first = max(first, self.discarded_branch_count)
-        branches = self.branches[first:] if 0 < first < len(self.branches) else self.branches
+        first_index = max(first_index, self.discarded_branch_count)
+        branches = (
+            self.branches[first_index:] if 0 < first_index < len(self.branches) else self.branches
+        )
         if len(branches) == 1:
             return branches[0]
         if self.cancelled:
@@ -609,12 +614,12 @@ class Fork(BranchOwner):
                     return branch
         return branches[best_response_index([one.status for one in branches])]
 
-    def best_failure_status(self, first: int = 0) -> int:
+    def best_failure_status(self, first_index: int = 0) -> int:
         """Return the status code of the best failure response, which would go upstream.
 
-        Only the branches from index `first` on are considered, if there are any.
+        Only the branches from index `first_index` on are considered, if there are any.
         """
-        chosen = self.best_failed_branch(first)
+        chosen = self.best_failed_branch(first_index)
         if chosen.response is None or chosen.status == 503:
             return self._local_status(chosen.status)
         return chosen.status
@@ -661,9 +666,10 @@ class Fork(BranchOwner):
         self._cancel_open_branches(now)
 
     def end_with_status(self, status: int, now: float) -> None:
-        """End the fork and cancel its branches, because the request is finished by other means.
+        """Cancel all branches and end the fork, because the request got its final response
+        elsewhere.
 
-        `status` is the final status that the request has got, for example from the policy.
+        `status` is the code of that response, which the policy may have sent, for example.
         """
         self.user = self.response_rewriter = None
         if not self.final_status:
@@ -694,7 +700,7 @@ class Fork(BranchOwner):
             return
         user, layer = self.user, self.worker.layer
         self.user = self.calls = self.response_rewriter = self.untried_groups = None
-        self.final_status = TAKEN_OVER
+        self.final_status = TAKEN_OVER_STATUS
         self.free_failure_responses()
         for branch in self.branches:
             branch.state = FINAL
@@ -707,15 +713,14 @@ class Fork(BranchOwner):
         if user is not None:
             user.on_peer_takeover()
 
-    def _yield_to_peer(self, now: float) -> bool:
-        """End the fork and return True if another worker or node handles the call.
+    def _end_if_handled_elsewhere(self, now: float) -> bool:
+        """End this node's fork and return True if another worker or node handles the call.
 
-        That is so after a takeover, and if another anycast node receives the responses.
-
-        Two nodes that share an address may forward the same INVITE with the same branch. A phone
-        responds to the first, and may ring again for the second's retransmission. Each node may get
-        the responses of different phones; a node that got only non-6xx failures leaves the ringing
-        phones to the other.
+        That is the case after a takeover, or if another anycast node receives the responses. Two
+        nodes that share an address may both forward one INVITE with the same Via branch. A phone
+        responds to the first copy, and may ring again when the second is retransmitted, so each
+        node may get the responses of different phones. A node that has received only non-6xx
+        failures then lets the other node handle the phones that are still ringing.
         """
         if self.drop_if_taken_over():
             return True
@@ -769,7 +774,7 @@ class Fork(BranchOwner):
 
     def time_out_open_branches(self, now: float) -> None:
         """Give up all open branches because the policy's timeout has expired."""
-        if self.final_status or self._yield_to_peer(now):
+        if self.final_status or self._end_if_handled_elsewhere(now):
             return
         self.untried_groups = None
         for branch in list(self.branches):
@@ -783,7 +788,7 @@ class Fork(BranchOwner):
 
         A late 2xx from the earlier address is still accepted.
         """
-        if self.final_status or self._yield_to_peer(now):
+        if self.final_status or self._end_if_handled_elsewhere(now):
             return
         is_wanted = not branch.is_abandoned  # no CANCEL or 6xx has arrived meanwhile
         follows = branch.state == CALLING and branch.attempt + 1 < len(branch.addresses)
@@ -843,7 +848,7 @@ class Fork(BranchOwner):
 
     def on_timer_c(self, branch: Branch, now: float) -> None:
         """Handle timer C (§16.8): cancel a ringing branch, or fail it with 408."""
-        if self._yield_to_peer(now):
+        if self._end_if_handled_elsewhere(now):
             return
         if branch.state == PROCEEDING:
             self._cancel_branch(branch, now)

@@ -29,20 +29,28 @@ Handler = Callable[[Any], Coroutine[Any, Any, None]]
 
 
 class Replay(Protocol):
-    """The recorded progress of an INVITE whose policy runs again after a takeover or crash (R22).
+    """The stored branches of a ringing INVITE, for resuming it after a worker crash or failover.
 
-    While `request.replay` is set, the policy's operations reproduce the record and send nothing
-    new.
+    The policy runs again for the INVITE (R22). While `request.replay` is set, its operations
+    restore the stored branches instead of sending new requests.
     """
 
     def next_branch(self) -> Any:
-        """Return the first recorded branch of the next `relay()`."""
+        """Return the first stored branch of the policy's next `relay()` call, when resuming an
+        INVITE.
+        """
 
     def restore_relay(self, targets: list[Target] | None) -> None:
-        """Give the request's fork the recorded branches of the next `relay()`."""
+        """Restore the stored branches of the policy's next `relay()` call, without sending them
+        again.
+        """
 
     def continue_without_policy(self) -> None:
-        """Restore all remaining branches, because the policy has decided differently this time."""
+        """Restore all remaining stored branches of a resumed INVITE without consulting the policy.
+
+        This is needed if the policy routes the INVITE differently than it did before the crash or
+        failover.
+        """
 
     def cancel_later(self, reason: bytes) -> None:
         """Cancel the request once its branches are restored."""
@@ -134,16 +142,16 @@ class Feature:
         return False
 
     def find_target(self, relay: Relay) -> Target | None:
-        """Return the target of an initial request that is encoded in this server's Route entry.
+        """Return the target that this feature has encoded in this server's Route entry.
 
-        Return None if the entry has no token of this feature.
+        This applies to an initial request. Return None if the entry has no token of this feature.
         """
         return None
 
     def on_default_target(self, relay: Relay, target: Target, own_route: bool) -> None:
-        """Hook for the target of a request that the policy forwards without naming one.
+        """Inspect or adjust the target when the policy calls `relay()` without targets.
 
-        Such a request follows its own Route or Request-URI.
+        Such a request is forwarded along its own Route header or to its Request-URI.
         """
 
     def check_destination(
@@ -230,10 +238,17 @@ class DialogObserver:
         """Handle a request that was rejected or dropped before any branch was sent."""
 
     def on_initial_invite(self, request: Any) -> None:
-        """Handle an initial INVITE before the policy runs; the observer may set its `replay`."""
+        """Handle an initial INVITE before the policy runs.
+
+        If another worker or node had already started the call, the observer may set
+        `request.replay` to resume it.
+        """
 
     def on_branches_changed(self, fork: BranchOwner) -> None:
-        """Handle a new branch or the caller's CANCEL, before anything is sent because of it."""
+        """Handle a fork that has got a new branch or was cancelled by the caller.
+
+        This is called before the new INVITE or the CANCEL is sent.
+        """
 
     def is_taken_over(self, fork: BranchOwner) -> bool:
         """Return True if another worker or node now handles the call of an unfinished fork."""
@@ -248,10 +263,11 @@ class DialogObserver:
         return False
 
     def resume_call(self, message: Message, data: bytes, source: Address, listener: int) -> bool:
-        """Take over the call in setup that a response or CANCEL without a transaction belongs to.
+        """Take over a call in setup from a failed worker or node, if `message` belongs to one.
 
-        Return True if so. The observer then has `data`, the message as received, processed again
-        once the call's transactions exist.
+        `message` is a response or CANCEL that matches no local transaction, and `data` is its
+        datagram. Return True if the call is taken over; the datagram is then processed again once
+        the call's transactions have been restored.
         """
         return False
 

@@ -23,15 +23,15 @@ cdef class ServerIdentity:
     cdef readonly tuple transports
     cdef dict _uri_cache
     cdef frozenset _cached_for_domains
-    cdef readonly int v4
-    cdef readonly int v6
+    cdef readonly int ipv4_listener
+    cdef readonly int ipv6_listener
     cpdef bint is_listening_address(self, bytes host, int port) except *
     cpdef bint serves_domain(self, bytes host) except *
     cpdef bint is_ours(self, Uri uri) except *
     cpdef Uri get_cached_local_uri(self, bytes text)
     cpdef cache_local_uri(self, Uri uri)
     cpdef bint is_local_user_uri(self, Uri uri) except *
-    cpdef int listener_of_route(self, Uri uri, int other) except -2
+    cpdef int listener_of_route(self, Uri uri, int fallback) except -2
     cpdef add_host_names(self, names)
     cdef _add_name(self, bytes name, Uri uri)
     @cython.locals(shown=Address)
@@ -42,7 +42,7 @@ cdef class ServerIdentity:
     cpdef bytes via_prefix(self, int listener, bytes name)
     @cython.locals(one=Address)
     cpdef bytes outbound_transport(self, int listener)
-    cpdef int select_listener(self, Address address, int chosen, int came_by) except -2
+    cpdef int select_listener(self, Address address, int preferred, int inbound_listener) except -2
     @cython.locals(found=int, able=int, number=int, wanted=Address, listener=Address)
     cpdef int find_listener_with_route(self, Address address, int preferred) except -2
     @cython.locals(listener=Address, other=Address, index=int)

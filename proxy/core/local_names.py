@@ -76,8 +76,8 @@ class ServerIdentity:
             TRANSPORT_NAMES[UDP],
             *{TRANSPORT_NAMES[one.transport] for one in streams},
         )
-        self.v4 = next((i for i, one in enumerate(listeners) if not one.is_v6), -1)
-        self.v6 = next((i for i, one in enumerate(listeners) if one.is_v6), -1)
+        self.ipv4_listener = next((i for i, one in enumerate(listeners) if not one.is_v6), -1)
+        self.ipv6_listener = next((i for i, one in enumerate(listeners) if one.is_v6), -1)
 
     def add_host_names(self, names: Iterable[bytes]) -> None:
         """Add host names by which gateways address this server.
@@ -135,13 +135,13 @@ class ServerIdentity:
         """Return True if a URI's host is local, so that its sender claims to be a local user."""
         return self.domains.is_local_host(uri.host) or self.is_ours(uri)
 
-    def listener_of_route(self, uri: Uri, other: int) -> int:
+    def listener_of_route(self, uri: Uri, fallback: int) -> int:
         """Return the index of the listener named by one of this server's Route entries.
 
-        If the URI names no listener, return the fallback index `other`.
+        If the URI names no listener, return the fallback index `fallback`.
         """
         key = (uri.host, uri.port or SIP_PORT, uri.transport or TRANSPORT_NAMES[UDP])
-        found: int = self.listener_by_endpoint.get(key, other)
+        found: int = self.listener_by_endpoint.get(key, fallback)
         return found
 
     def contact_address(self, listener: int, name: bytes) -> bytes:
@@ -176,15 +176,16 @@ class ServerIdentity:
             b"" if TRANSPORT_SPECS[one.transport].is_websocket else TRANSPORT_NAMES[one.transport]
         )
 
-    def select_listener(self, address: Address, chosen: int, came_by: int) -> int:
+    def select_listener(self, address: Address, preferred: int, inbound_listener: int) -> int:
         """Return the index of the listener from which to send to `address`, or -1 if none fits.
 
-        The listener `chosen` is preferred unless it is negative. Otherwise a listener with a
-        network route to `address` is used, preferably `came_by`, on which the request arrived.
+        The listener `preferred` is preferred unless it is negative. Otherwise a listener with a
+        network route to `address` is used, preferably `inbound_listener`, on which the request
+        arrived.
         """
-        if chosen >= 0:
-            return self.find_compatible_listener(address, chosen)
-        return self.find_listener_with_route(address, came_by)
+        if preferred >= 0:
+            return self.find_compatible_listener(address, preferred)
+        return self.find_listener_with_route(address, inbound_listener)
 
     def find_listener_with_route(self, address: Address, preferred: int) -> int:
         """Return a listener with a route to `address`, `preferred` if possible; -1 if none."""
@@ -214,7 +215,7 @@ class ServerIdentity:
         if listener.is_v6 == address.is_v6 and listener.transport == address.transport:
             return preferred
         if address.transport == UDP:
-            return self.v6 if address.is_v6 else self.v4
+            return self.ipv6_listener if address.is_v6 else self.ipv4_listener
         for index, other in enumerate(self.streams, FIRST_STREAM_LISTENER):
             if other.is_v6 == address.is_v6 and other.transport == address.transport:
                 return index

@@ -13,7 +13,7 @@ cdef int BRANCH_BYTES, MAX_SPIRALS, VIA
                ours=bint)
 cpdef bint has_looped(Relay relay, Address source) except *
 @cython.locals(origin=bytes)
-cdef bint _is_same_sender(Via before, Via now, Address source) except *
+cdef bint _is_same_sender(Via earlier_via, Via current_via, Address source) except *
 @cython.locals(count=int, via=Via)
 cpdef int spiral_count(Relay relay) except -1
 @cython.locals(worker=WorkerContext, values=list, via=Via, below=Via, origin=bytes,

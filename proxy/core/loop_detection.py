@@ -39,13 +39,17 @@ def has_looped(relay: Relay, source: Address) -> bool:
     return False
 
 
-def _is_same_sender(before: Via, now: Via, source: Address) -> bool:
+def _is_same_sender(earlier_via: Via, current_via: Via, source: Address) -> bool:
     """Return True if a looping request came from the same sender as on its earlier pass.
 
-    `before` is the sender's Via on that pass, and `now` its Via on this one.
+    `earlier_via` is the sender's Via on that pass, and `current_via` its Via on this one.
     """
-    origin = before.received or before.host
-    return before.host == now.host and before.port == now.port and origin == source.host
+    origin = earlier_via.received or earlier_via.host
+    return (
+        earlier_via.host == current_via.host
+        and earlier_via.port == current_via.port
+        and origin == source.host
+    )
 
 
 def spiral_count(relay: Relay) -> int:

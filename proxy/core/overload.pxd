@@ -17,7 +17,7 @@ cpdef bint reject_if_overloaded(
     WorkerContext worker, Message message, Address source, int listener
 ) except -1
 @cython.locals(earliest="unsigned int")
-cpdef bytes retry_after_header(LoadShedder shedder, unsigned int drawn)
+cpdef bytes retry_after_header(LoadShedder shedder, unsigned int random_bits)
 @cython.locals(kind=int)
 cpdef int classify_for_load_shedding(
     WorkerContext worker, Message message, Address source

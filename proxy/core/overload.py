@@ -65,7 +65,7 @@ def reject_if_overloaded(
     verdict = shedder.decide_admission(kind, drawn)
     if verdict == ADMIT or worker.emergency.matches_request(message):
         return False
-    worker.counters.add(SHED_LATE if shedder.is_late else SHED_COUNTERS[kind], 1)
+    worker.counters.add(SHED_LATE if shedder.is_too_old_to_reject else SHED_COUNTERS[kind], 1)
     if verdict == REFUSE:
         worker.counters.add(SHED_ANSWERED, 1)
         make_request(worker, message, source, listener).reject(
@@ -74,14 +74,14 @@ def reject_if_overloaded(
     return True
 
 
-def retry_after_header(shedder: LoadShedder, drawn: int) -> bytes:
+def retry_after_header(shedder: LoadShedder, random_bits: int) -> bytes:
     """Return the Retry-After header line for a 503 sent because of overload.
 
     The delay varies between the minimum and twice the minimum, so that clients do not all retry at
     once.
     """
     earliest = shedder.retry_after
-    return b"Retry-After: %d\r\n" % (earliest + (drawn & JITTER_MASK) % (earliest + 1))
+    return b"Retry-After: %d\r\n" % (earliest + (random_bits & JITTER_MASK) % (earliest + 1))
 
 
 def classify_for_load_shedding(worker: WorkerContext, message: Message, source: Address) -> int:

@@ -1,7 +1,7 @@
 """Futures for policies: a `Pending` completes once, at the latest at its deadline.
 
 A worker never blocks; only the policy coroutine is suspended by `await`. Calling `finish` resumes
-it immediately. A `Pending` that misses its deadline completes with LATE.
+it immediately. A `Pending` that misses its deadline completes with `TIMED_OUT`.
 """
 
 from __future__ import annotations

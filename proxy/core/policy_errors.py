@@ -10,7 +10,7 @@ from proxy.limits.bounds import MAX_POLICY_ERROR_KINDS
 
 POLICY_MODULE = "sipherd_routing"  # the `__name__` of a loaded policy
 SIGNATURE_FRAMES = 8  # innermost frames that identify an error
-TRACE_CHARACTERS = 2_500
+MAX_TRACEBACK_CHARACTERS = 2_500
 
 
 class PolicyErrors:
@@ -29,7 +29,11 @@ class PolicyErrors:
         if key not in self.counts and len(self.counts) >= MAX_POLICY_ERROR_KINDS:
             key = ()
         times = self.counts[key] = self.counts.get(key, 0) + 1
-        trace = "".join(format_tb(error.__traceback__))[-TRACE_CHARACTERS:] if times == 1 else ""
+        trace = (
+            "".join(format_tb(error.__traceback__))[-MAX_TRACEBACK_CHARACTERS:]
+            if times == 1
+            else ""
+        )
         return times, trace
 
 

@@ -68,10 +68,10 @@ class CheckedAwaitable:
 
 @lru_cache(256)
 def _awaits_variable(code: CodeType) -> bool:
-    """Return True if a function contains `await variable`, as opposed to `await call()`.
+    """Return True if a function's code contains `await variable`, as opposed to `await call()`.
 
-    Such a function stores an awaitable and may rightly not await it on some paths, so it is not
-    reported for a missing `await`.
+    A function that stores an awaitable in a variable may legitimately skip the `await` on some
+    paths, so it is exempt from the check for a missing `await`.
     """
     steps = pairwise(step for step in dis.get_instructions(code) if step.opname != "CACHE")
     return any(

@@ -98,15 +98,17 @@ def is_trusted(worker: WorkerContext, address: Address) -> bool:
 
 
 def identity_removal_edits(
-    worker: WorkerContext, answer: Message, caller: Address
+    worker: WorkerContext, response: Message, caller: Address
 ) -> tuple[tuple[int, None], ...]:
     """Return the header edits that hide the responder's identity from an untrusted caller.
 
     They remove P-Asserted-Identity and similar headers. There are none if the response does not ask
     for privacy or the caller is trusted.
     """
-    if not withholds_identity(answer, None) or is_trusted(worker, caller):
+    if not withholds_identity(response, None) or is_trusted(worker, caller):
         return ()
     return tuple(
-        (index, None) for name in IDENTITY_HEADERS for index in answer.header_indexes_by_name(name)
+        (index, None)
+        for name in IDENTITY_HEADERS
+        for index in response.header_indexes_by_name(name)
     )

@@ -21,7 +21,8 @@ cdef object UNPARSED
 cdef int ABSORBED, BAD_MSG_HDR, BAD_URIS_RCVD, DROPPED_MALFORMED, DROP_REQUESTS, ERR_REPLIES
 cdef int ERR_REQUESTS, INTERNAL_ERRORS, INTERNAL_LISTENER, INTERNAL_MESSAGES, KEEPALIVES
 cdef int KIND_SIP, KIND_STUN, NEW_REQUEST, RCV_REPLIES, RCV_REQUESTS, RETRANSMISSIONS_ABSORBED
-cdef int SL_CLASS_REPLIES, SL_SENT_ERR_REPLIES, SL_SENT_REPLIES, SPARE_RESPONSE, PARSE_GROUP_SIZE
+cdef int SL_CLASS_REPLIES, SL_SENT_ERR_REPLIES, SL_SENT_REPLIES, RESPONSE_AFTER_FINAL
+cdef int PARSE_GROUP_SIZE
 cdef int STRAY_ACK
 cdef int STRAY_RESPONSE, STUN, TM_RECEIVED_REPLIES
 
@@ -35,7 +36,7 @@ cdef class ProxyCore:
                    layer=TransactionLayer)
     cpdef receive_batch(self, list batch)
     @cython.locals(listener=int, sockaddr=bytes, data=bytes, shedder=LoadShedder, index=Py_ssize_t)
-    cdef _handle_selected(self, list part, list parsed, unsigned int mask)
+    cdef _handle_masked_datagrams(self, list datagrams, list parsed, unsigned int mask)
     cdef _handle_datagram(self, object parsed, bytes data, bytes sockaddr, int listener)
     cdef _on_internal_error(self, object error, bytes data, bytes sockaddr, int listener)
     cpdef _run_internal_message(self, bytes data)

@@ -63,12 +63,12 @@ if not cython.compiled:
 
 ABSORBED = int(MatchResult.ABSORBED)
 NEW_REQUEST = int(MatchResult.NEW_REQUEST)
-SPARE_RESPONSE = int(MatchResult.SPARE_RESPONSE)
+RESPONSE_AFTER_FINAL = int(MatchResult.RESPONSE_AFTER_FINAL)
 STRAY_ACK = int(MatchResult.STRAY_ACK)
 STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
 KIND_SIP = scanner.SIP
 KIND_STUN = scanner.STUN
-TRACE_CHARACTERS = 2_500
+MAX_TRACEBACK_CHARACTERS = 2_500
 UNPARSED = object()  # placeholder for a response that the fast path may forward without parsing
 PARSE_GROUP_SIZE = 32  # messages parsed together before any is handled (see ARCHITECTURE.md)
 
@@ -113,23 +113,23 @@ class ProxyCore:
                         answers |= 1 << index
                     layer.prefetch(message)
             if answers:
-                self._handle_selected(part, found, answers)
-            self._handle_selected(part, found, ~answers)
+                self._handle_masked_datagrams(part, found, answers)
+            self._handle_masked_datagrams(part, found, ~answers)
             start += PARSE_GROUP_SIZE
 
-    def _handle_selected(
-        self, part: list[tuple[int, bytes, int, bytes]], parsed: list[object], mask: int
+    def _handle_masked_datagrams(
+        self, datagrams: list[tuple[int, bytes, int, bytes]], parsed: list[object], mask: int
     ) -> None:
         """Handle those datagrams of a parsed group whose bit is set in `mask`.
 
         This lets the responses of a group be handled before its requests.
         """
         shedder = self.worker.shedder
-        for index in range(len(part)):
+        for index in range(len(datagrams)):
             if not mask >> index & 1:
                 continue
-            listener, sockaddr, received_ns, data = part[index]
-            if shedder.aged_before_ns:
+            listener, sockaddr, received_ns, data = datagrams[index]
+            if shedder.serve_cutoff_ns:
                 shedder.classify_message_age(received_ns)
             self._handle_datagram(parsed[index], data, sockaddr, listener)
 
@@ -160,7 +160,7 @@ class ProxyCore:
     def log_internal_error(self, error: Exception, message: bytes = b"") -> None:
         """Count and log an internal error raised by a datagram or timer."""
         self.worker.counters.add(INTERNAL_ERRORS, 1)
-        trace = "".join(format_tb(error.__traceback__))[-TRACE_CHARACTERS:]
+        trace = "".join(format_tb(error.__traceback__))[-MAX_TRACEBACK_CHARACTERS:]
         self.worker.log.error("internal error", error=repr(error), message=message, trace=trace)
 
     def _run_internal_message(self, data: bytes) -> None:
@@ -266,7 +266,7 @@ class ProxyCore:
             handle_unmatched_response(worker, message, source, listener)
             return
         worker.counters.add(TM_RECEIVED_REPLIES, 1)
-        if found == SPARE_RESPONSE and worker.send_to_anycast_peers is not None:
+        if found == RESPONSE_AFTER_FINAL and worker.send_to_anycast_peers is not None:
             worker.send_to_anycast_peers(message.data)
 
     def _receive_cancel(self, request: ProxyRequest) -> None:

@@ -238,15 +238,15 @@ def _check_targets(worker: WorkerContext, targets: list[Target]) -> None:
             raise ValueError(f"{target.socket!r} is not one of the listeners: {names}")
 
 
-def is_same_tenant(worker: WorkerContext, user: Uri, home: bytes) -> bool:
-    """Return True if the URI `user` belongs to the tenant whose local domain is `home`.
+def is_same_tenant(worker: WorkerContext, user: Uri, tenant_domain: bytes) -> bool:
+    """Return True if the URI `user` belongs to the tenant whose local domain is `tenant_domain`.
 
     Without the `use_domain` setting, all local domains form one tenant. A URI with a local address
     but a foreign port does not count, because it is never challenged.
     """
     domains = worker.registrar.rules.domains
     own = domains.local_domain_for_host(user.host)
-    is_one = own is not None and (not domains.has_separate_users or own == home)
+    is_one = own is not None and (not domains.has_separate_users or own == tenant_domain)
     return is_one and worker.identity.is_local_user_uri(user)
 
 

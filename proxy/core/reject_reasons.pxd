@@ -5,10 +5,10 @@ from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int DENIED, REASON, WARNING
+cdef int PROVENANCE_DENIED, REASON, WARNING
 
 @cython.locals(told=dict)
-cpdef dict record_rejection(Relay relay, Branch branch, bytes refuser, int status, bytes phrase)
+cpdef dict record_rejection(Relay relay, Branch branch, bytes rejected_by, int status, bytes phrase)
 cpdef dict record_branch_failure(Relay relay, Branch branch)
 cpdef bint is_ordinary_challenge(Relay relay, Branch branch) except -1
 @cython.locals(response=Message)
@@ -17,4 +17,4 @@ cdef bytes _failure_details(Branch branch)
 cdef bytes _failure_source(Relay relay, Branch branch)
 @cython.locals(told=dict, names=list, number=bytes)
 cpdef dict route_cdr_fields(Relay relay, Target target)
-cdef bytes _truncated(bytes text)
+cdef bytes _truncate_cdr_field(bytes text)

@@ -22,16 +22,16 @@ from proxy.dialog.rejection_sources import (
 )
 from proxy.errors import BadMessage
 from proxy.limits.counters import BY_NAME
-from proxy.registrar.layout import DENIED
+from proxy.registrar.layout import PROVENANCE_DENIED
 from proxy.registrar.lookup import Target
 from proxy.sip.header_ids import REASON, WARNING
 from proxy.sip.uri import parse_uri
 
 # only these statuses are attributed to an empty lookup
 NO_CONTACT_STATUSES = frozenset({404, 410, 480, 604})
-CHALLENGES = frozenset({401, 407})
+CHALLENGE_STATUSES = frozenset({401, 407})
 MAX_FIELD_BYTES = 200  # maximum bytes kept of values from the network
-COUNTERS = {
+REJECTION_COUNTERS = {
     kind.strip(): BY_NAME["sipherd:refusals_" + kind.decode().strip().replace(" ", "_")]
     for kind in REJECTION_SOURCES
 }
@@ -40,23 +40,26 @@ CdrFields = dict[bytes, bytes]  # extension fields of a dialog record
 
 
 def record_rejection(
-    relay: Relay, branch: Branch | None, refuser: bytes, status: int, phrase: bytes
+    relay: Relay, branch: Branch | None, rejected_by: bytes, status: int, phrase: bytes
 ) -> CdrFields:
     """Count a rejected call, and return the CDR fields that say who rejected it and why.
 
-    `refuser` names the check that denied the call, if one did. `branch` is the branch that was
+    `rejected_by` names the check that denied the call, if one did. `branch` is the branch that was
     tried, if any.
     """
-    if refuser == NO_PHONE and status not in NO_CONTACT_STATUSES:
-        refuser = POLICY
+    if rejected_by == NO_PHONE and status not in NO_CONTACT_STATUSES:
+        rejected_by = POLICY
     told = {} if branch is None else route_cdr_fields(relay, branch.target)
-    if not refuser:
-        refuser = POLICY if branch is None else _failure_source(relay, branch)
-    kind = refuser if refuser in COUNTERS else refuser.partition(b" ")[0]
-    relay.worker.counters.add(COUNTERS[kind])
+    if not rejected_by:
+        rejected_by = POLICY if branch is None else _failure_source(relay, branch)
+    kind = rejected_by if rejected_by in REJECTION_COUNTERS else rejected_by.partition(b" ")[0]
+    relay.worker.counters.add(REJECTION_COUNTERS[kind])
     if branch is not None and branch.status == status and (details := _failure_details(branch)):
         told[FAILURE_DETAILS] = details
-    told[b"refuser"], told[b"phrase"] = _truncated(refuser), _truncated(phrase)
+    told[b"refuser"], told[b"phrase"] = (
+        _truncate_cdr_field(rejected_by),
+        _truncate_cdr_field(phrase),
+    )
     return told
 
 
@@ -64,7 +67,7 @@ def record_branch_failure(relay: Relay, branch: Branch) -> CdrFields:
     """Count a branch failure that is forwarded upstream, and return its CDR fields."""
     phrase = b"" if branch.response is None else branch.response.reason
     if is_ordinary_challenge(relay, branch):  # no rejection, so it has no source and is not counted
-        return {**route_cdr_fields(relay, branch.target), b"phrase": _truncated(phrase)}
+        return {**route_cdr_fields(relay, branch.target), b"phrase": _truncate_cdr_field(phrase)}
     return record_rejection(relay, branch, _failure_source(relay, branch), branch.status, phrase)
 
 
@@ -75,7 +78,7 @@ def is_ordinary_challenge(relay: Relay, branch: Branch) -> bool:
     credentials for the next hop, however. For that caller a challenge is a failure, usually of a
     trunk that lacks its `username`.
     """
-    is_challenge = branch.status in CHALLENGES and branch.response is not None
+    is_challenge = branch.status in CHALLENGE_STATUSES and branch.response is not None
     return is_challenge and not relay.account and not branch.target.methods
 
 
@@ -89,13 +92,13 @@ def _failure_details(branch: Branch) -> bytes:
         for name in (b"Reason", b"Warning")
         for value in response.named(name)
     ]
-    return _truncated(b", ".join(lines))
+    return _truncate_cdr_field(b", ".join(lines))
 
 
 def _failure_source(relay: Relay, branch: Branch) -> bytes:
     """Return the cause of a branch's failure: a gateway, phone, server, media or no response."""
     target, client = branch.target, branch.client
-    if target.provenance & DENIED:
+    if target.provenance & PROVENANCE_DENIED:
         return FORBIDDEN_TARGET
     if branch.response is None or client is None:
         return NO_ANSWER if relay.has_media or branch.status != 503 else MEDIA
@@ -121,10 +124,10 @@ def route_cdr_fields(relay: Relay, target: Target) -> CdrFields:
     except BadMessage:
         number = b""
     if number:
-        told[b"number"] = _truncated(number)
+        told[b"number"] = _truncate_cdr_field(number)
     return told
 
 
-def _truncated(text: bytes) -> bytes:
+def _truncate_cdr_field(text: bytes) -> bytes:
     """Return as much of a value from the network as a CDR field keeps."""
     return text if len(text) <= MAX_FIELD_BYTES else text[:MAX_FIELD_BYTES]

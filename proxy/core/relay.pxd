@@ -30,7 +30,7 @@ cdef Py_ssize_t MAX_CACHED_TEXT_BYTES
 cdef int LITERAL_CACHE_SIZE
 cdef int FIRST_STREAM_LISTENER
 cdef bytes FULL_BREADTH
-cdef dict NO_ORIGINALS
+cdef dict NO_ORIGINAL_HEADERS
 cdef list NO_ROUTES
 cdef BytesBuilder _draft
 cdef int CONTACT, FROM, MAX_BREADTH, ROUTE, TO
@@ -48,7 +48,7 @@ cdef class Relay:
     cdef public bytes origin
     cdef readonly Address source
     cdef public int drop_routes
-    cdef public bint drop_last
+    cdef public bint drop_last_route
     cdef public bint record_route
     cdef public HeaderChanges changes
     cdef readonly dict originals

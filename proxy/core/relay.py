@@ -48,7 +48,7 @@ DEFAULT_MAX_FORWARDS = 70
 LITERAL_CACHE_SIZE = 65_536
 DEFAULT_BREADTH = bounds.MAX_BREADTH
 MAX_CACHED_TEXT_BYTES = bounds.MAX_CACHED_TEXT_BYTES
-NO_ORIGINALS: dict[int, bytes] = {}
+NO_ORIGINAL_HEADERS: dict[int, bytes] = {}
 NO_ROUTES: list[bytes] = []
 ANONYMOUS_FROM = b'"Anonymous" <sip:anonymous@anonymous.invalid>'  # RFC 3323 §4.1.1.3
 # target refresh methods: RFC 3261 §12.2, RFC 6665
@@ -62,8 +62,8 @@ _draft = BytesBuilder()
 class Relay:
     """The data that all branches of one forwarded request share and are built from.
 
-    The first `drop_routes` Route values are this server's and are removed. With `drop_last` so is
-    the last one, where a strict router put the Request-URI. `changes` has the policy's header
+    The first `drop_routes` Route values are this server's and are removed. With `drop_last_route`
+    so is the last one, where a strict router put the Request-URI. `changes` has the policy's header
     changes, and `originals` the received values of a rewritten From or To.
     """
 
@@ -80,10 +80,10 @@ class Relay:
         self.top_via = b""
         self.origin = b""  # source host and connection, set when the first branch is built
         self.drop_routes = 0
-        self.drop_last = False
+        self.drop_last_route = False
         self.record_route = False
         self.changes: HeaderChanges | None = None
-        self.originals: dict[int, bytes] = NO_ORIGINALS
+        self.originals: dict[int, bytes] = NO_ORIGINAL_HEADERS
         self.outgoing_listener = -1  # the outgoing listener, if the Route names one (RFC 5658)
         self.loop_hash = -1
         self.remaining_routes: list[bytes] | None = None
@@ -174,7 +174,7 @@ class Relay:
             self.remaining_routes = NO_ROUTES
             if self.message.has(ROUTE):
                 values = self.message.values(ROUTE)
-                if self.drop_last:
+                if self.drop_last_route:
                     values.pop()
                 self.remaining_routes = values[self.drop_routes :]
         return self.remaining_routes
@@ -243,10 +243,11 @@ class Relay:
             self.worker.address_cache[text] = address
 
     def _address_cache_key(self, target: Target) -> bytes:
-        """Return the key under which the address of a target is cached.
+        """Return the cache key for the resolved address of a target.
 
-        It is the target's URI, plus the outgoing listener if that is not UDP. All numbers at one
-        host share a key. Any other user part stays in it, so that the parser validates that URI.
+        The key is the target's URI, plus the outgoing listener if that is not UDP. A user part that
+        is a phone number is left out, so that all numbers at one host share an entry. Any other
+        user part stays in the key, so that each such URI is validated by the parser.
         """
         key = target.uri
         if len(key) <= MAX_CACHED_TEXT_BYTES and key.startswith(b"sip:"):
@@ -334,10 +335,10 @@ class Relay:
         edits: tuple[tuple[int, bytes | None], ...] = () if changes is None else changes.edits
         if target.path:
             insert.add(b"Route: " + target.path + b"\r\n")
-        elif len(self.get_remaining_routes()) > 0 or self.drop_last:
+        elif len(self.get_remaining_routes()) > 0 or self.drop_last_route:
             routes = self.get_remaining_routes()
-            strict = len(routes) > 0 and not _is_loose(routes[0])
-            if strict or self.drop_last:
+            strict = len(routes) > 0 and not _is_loose_route(routes[0])
+            if strict or self.drop_last_route:
                 request_uri = _add_route_header(insert, routes, request_uri, strict)
                 drop = len(message.values(ROUTE))
         if breadth and (breadth < DEFAULT_BREADTH or self.invite or message.has(MAX_BREADTH)):
@@ -534,6 +535,6 @@ def _add_route_header(
     return request_uri
 
 
-def _is_loose(route: bytes) -> bool:
+def _is_loose_route(route: bytes) -> bool:
     """Return True if a Route value names a loose router (§19.1.1)."""
     return parse_uri(parse_name_addr(route).uri).lr

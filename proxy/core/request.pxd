@@ -23,11 +23,11 @@ from proxy.transaction.layer cimport Transaction, TransactionLayer
 from proxy.transaction.timers cimport Timers
 
 cdef int MAX_TRYING_DELAYS
-cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, RELAYED_HEADER_LINES, ROUTE, SIP_PORT
+cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, MAX_RELAYED_HEADER_LINES, ROUTE, SIP_PORT
 cdef int SL_1XX_REPLIES, SL_SENT_REPLIES, TM_UAS_TRANSACTIONS, TOO_MANY_HOPS
 cdef int TRANSACTIONS_REFUSED, TRYING_TIMER, TIMEOUT_TIMER, STORE_TIMER
 cdef double STORE_AFTER_S
-cdef bytes CAPABILITY_HEADERS, FAULT, NOTHING, OVERLOAD, REQUEST
+cdef bytes CAPABILITY_HEADERS, FAULT, EMPTY_BYTES, OVERLOAD, REQUEST
 
 @cython.locals(feature=Feature, fork=Fork)
 cdef Fork _new_fork(Relay relay)
@@ -98,7 +98,7 @@ cdef class ServerRequest(PolicyRunner):
     cpdef reject(self, int status, bytes headers=*)
     cdef _reject_no_capacity(self, int status)
     @cython.locals(status=int)
-    cdef bint _is_admitted(self, DialogObserver calls) except *
+    cdef bint _is_admitted(self, DialogObserver dialog_observer) except *
     @cython.locals(context=Fork, dialog=Dialog)
     cpdef cancel(self, bytes reason, double now)
     @cython.locals(message=Message, feature=Feature, calls=DialogObserver)

@@ -14,7 +14,7 @@ import cython
 
 from proxy.constants import CAPABILITY_HEADERS, SIP_PORT, reason_phrase
 from proxy.core import history
-from proxy.core.branch import CHALLENGES, suppress_challenge
+from proxy.core.branch import CHALLENGE_STATUSES, suppress_challenge
 from proxy.core.context import WorkerContext
 from proxy.core.fork import Fork
 from proxy.core.hooks import DialogObserver, Replay, get_topology_filter
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from proxy.sip.sdp import SessionDescription
 
 EARLY_TIMEOUT_MS = 1_000  # a peer's ring timeout may fire early, by rounding and clock skew
-NOTHING = b""
+EMPTY_BYTES = b""
 TRYING_TIMER = 0
 TIMEOUT_TIMER = 0  # timer IDs of an `Outcome`
 STORE_TIMER = 1
@@ -63,7 +63,7 @@ STORE_AFTER_S = 1.0  # seconds; calls answered sooner are never stored
 # postponements of 100 Trying: after three seconds peers may consider us down
 MAX_TRYING_DELAYS = 15
 # leaves room for lines that the core and the policy add
-RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
+MAX_RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
 
 
 class Outcome(Pending):
@@ -83,7 +83,7 @@ class Outcome(Pending):
         self.response: Message | None = None
         self.context: Fork | None = None  # set if the relay has a timeout
         self.timeout = 0.0
-        self.stored_key = NOTHING  # key of the stored request, for recovery by another worker
+        self.stored_key = EMPTY_BYTES  # key of the stored request, for recovery by another worker
 
     def outcome(self) -> Outcome:
         """Return the outcome itself as the value of `await`."""
@@ -203,7 +203,7 @@ class ServerRequest(PolicyRunner):
         self.outcome: Outcome | None = None
         self.earlier_branch_count = 0  # number of branches before the latest `relay()`
         self.fallback_status = 0  # status to send if the policy does nothing else, e.g. no gateway
-        self.refuser = NOTHING  # the last check that denied the request, for the CDR
+        self.refuser = EMPTY_BYTES  # the last check that denied the request, for the CDR
         self.forwarder: User | None = None  # the user who redirected or transferred the call
         self.visited_aors: list[bytes] | None = None  # AoRs already tried while following redirects
         # created on first use
@@ -288,7 +288,11 @@ class ServerRequest(PolicyRunner):
         self._fail(500, "")
 
     def pause(self, seconds: float) -> Pending:
-        """Return an awaitable that finishes after `seconds`; at once if a replay is past it."""
+        """Return an awaitable that finishes after `seconds`.
+
+        It finishes at once if the policy is run again after a crash or failover and had already
+        passed this point.
+        """
         pending = PolicyRunner.pause(self, seconds)
         if self.replay is not None:
             pending.finish(None)
@@ -364,19 +368,19 @@ class ServerRequest(PolicyRunner):
             self.reject(482)
         elif message.has(PROXY_REQUIRE) and (unknown := self.relaying.unsupported_options()):
             self.reject(420, b"Unsupported: " + unknown + b"\r\n")
-        elif message.header_count > RELAYED_HEADER_LINES:
+        elif message.header_count > MAX_RELAYED_HEADER_LINES:
             self.reject(513)
         else:
-            self.refuser = NOTHING
+            self.refuser = EMPTY_BYTES
             return True
         return False
 
     def ensure_transaction(self) -> bool:
         """Create the server transaction, which absorbs retransmissions; return True if it exists.
 
-        If the transaction table is full, the request gets 503. A so far stateless request may be on
-        a worker that does not own its Call-ID (R3); it is then handed to the owner, which starts
-        over, and is dropped here.
+        If the transaction table is full, the request is rejected with 503. Transactions must live
+        on the worker that owns the Call-ID (R3). If that is another worker, the request is dropped
+        here and passed to that worker, which runs the policy again.
         """
         if self.server is not None:
             return True
@@ -513,12 +517,12 @@ class ServerRequest(PolicyRunner):
             context.calls = calls
         return True
 
-    def _is_admitted(self, calls: DialogObserver) -> bool:
+    def _is_admitted(self, dialog_observer: DialogObserver) -> bool:
         """Ask dialog tracking whether the request may be forwarded.
 
         If not, send the error response and return False.
         """
-        status = calls.before_forward(self.relaying)
+        status = dialog_observer.before_forward(self.relaying)
         if status:
             self._reject_no_capacity(status)
         return status == 0
@@ -735,7 +739,7 @@ class ServerRequest(PolicyRunner):
         A digest challenge does not count as a rejection.
         """
         context, dialog = self.context, self.relaying.dialog
-        if self.cancelled or (not self.refuser and status in CHALLENGES):
+        if self.cancelled or (not self.refuser and status in CHALLENGE_STATUSES):
             return
         branch = (
             None

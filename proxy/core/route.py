@@ -35,7 +35,7 @@ def remove_own_routes(relay: Relay) -> bool:
         # a strict router put our Record-Route into the Request-URI and the target last
         cookie_seen = _has_cookie(relay, request_uri)
         relay.request_uri = routes.pop().uri
-        relay.drop_last = True
+        relay.drop_last_route = True
     for route in routes[relay.drop_routes :]:
         uri = parse_uri(route.uri)
         if uri.user or not identity.is_ours(uri):

@@ -154,9 +154,10 @@ def _is_forwardable_status(response: Message) -> bool:
 
 
 def _is_abandoned_branch(worker: WorkerContext, response: Message) -> bool:
-    """Return True for a failure response on a branch that this worker has abandoned.
+    """Return True for a late failure response on a branch that this worker stopped waiting for.
 
-    The server transaction still exists then, and gets its final response from another branch.
+    The request's server transaction still exists in that case, and takes its final response from
+    another branch.
     """
     if response.status < 300:
         return False

@@ -18,7 +18,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, aor_key, parse_uri, uri_with
 
-cdef int IN_DIALOG
+cdef int PROVENANCE_IN_DIALOG
 cdef int CONTACT, FROM_URI, LEG_CONTACT, LEG_REAL_ADDRESS, REAL_ADDRESS, REPLACES, SIP_PORT, TO_URI
 
 @cython.locals(target=Target, found=Target, dialog=Dialog, feature=Feature)

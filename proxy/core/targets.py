@@ -31,7 +31,7 @@ from proxy.dialog.layout import (
 from proxy.dialog.nat import is_private_address
 from proxy.dialog.record import dialog_key, find_leg_offset, read_dialog_string, read_leg_string
 from proxy.dialog.validation import is_same_user_and_host, recipient_contact
-from proxy.registrar.layout import IN_DIALOG
+from proxy.registrar.layout import PROVENANCE_IN_DIALOG
 from proxy.registrar.lookup import Target, has_tls_transport, is_sips, lookup, target_for
 from proxy.registrar.methods import ALL_METHODS
 from proxy.sip.address import Address
@@ -59,7 +59,7 @@ def target_for_request_uri(relay: Relay) -> Target:
             return _out_of_dialog_target(relay.worker, relay.message, relay.request_uri)
     target = target_for(relay.request_uri)
     if relay.message.to_tag:
-        target.provenance = IN_DIALOG
+        target.provenance = PROVENANCE_IN_DIALOG
     if relay.worker.identity.names and relay.message.to_tag:
         target.our_name = _local_name_from_route(relay)
     if relay.get_remaining_routes():
@@ -127,14 +127,14 @@ def _out_of_dialog_target(worker: WorkerContext, request: Message, request_uri: 
     return target_for(request_uri)
 
 
-def target_from_source(contact: bytes, reached: bytes, socket: bytes) -> Target:
+def target_from_source(contact: bytes, real_address: bytes, socket: bytes) -> Target:
     """Build a target for a phone from the address that its call came from, not its registration.
 
-    `contact` is the phone's Contact URI, `reached` its real address, and `socket` the listener to
-    send from.
+    `contact` is the phone's Contact URI, `real_address` its real address, and `socket` the listener
+    to send from.
     """
     target = target_for(contact, b"", socket)
-    target.received = reached
+    target.received = real_address
     return target
 
 

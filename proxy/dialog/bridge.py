@@ -218,10 +218,10 @@ class TransferState(StoredFields):
         return not self.transferor_left and not self.bye_pending
 
     def is_caller_replaced(self, key: bytes) -> bool:
-        """Return True if this transfer is bridged and replaces the caller of the call `key`.
+        """Return True if this transfer has replaced the caller of the consultation call `key`.
 
-        `key` names the consultation call to the transfer target. Its caller then only has to leave
-        that call.
+        The consultation call is the one to the transfer target. Once the transfer is bridged, the
+        replaced caller only has to leave that call.
         """
         return (
             self.step == STEP_BRIDGED
@@ -289,7 +289,7 @@ def read_extension_field(payload: bytes, name: bytes) -> bytes:
 
 
 def read_bridge(payload: bytes) -> Bridge | None:
-    """Return the bridge state of an encoded record, or None if neither end is vacant."""
+    """Return the bridge state of an encoded dialog record; None if no party has left the call."""
     found = read_extension_field(payload, b"joined")
     return Bridge.decode(found) if found else None
 
@@ -329,9 +329,9 @@ def is_party_present(record: DialogRecord, to_caller: bool) -> bool:
     return is_caller_end_vacant(record) is not to_caller
 
 
-def store_transfer_state(record: DialogRecord, plan: TransferState | None) -> None:
+def store_transfer_state(record: DialogRecord, transfer: TransferState | None) -> None:
     """Store the transfer state in a record; None clears it."""
-    record.transfer_state = b"" if plan is None else plan.encode()
+    record.transfer_state = b"" if transfer is None else transfer.encode()
     update_bridge_flag(record)
 
 
@@ -339,24 +339,29 @@ def vacate_end(
     record: DialogRecord,
     end: CallEnd,
     partner: CallEnd | None = None,
-    call: bytes = b"",
-    asked_in: bytes = b"",
+    partner_unique_did: bytes = b"",
+    transfer_call_key: bytes = b"",
 ) -> None:
     """Record that one party has left a call, and optionally bridge the call to another.
 
     `end` is the departed party's end of the call. `partner`, if given, is the end of the other call
-    whose party has left too. `call` is the CDR ID of that call, or of the call that was bridged
-    last.
+    whose party has left too. `partner_unique_did` is the CDR ID of that call, or of the call that
+    was bridged last.
     """
-    joint = Bridge(end.tag, int(end.is_caller), partner_unique_did=call, transfer_call_key=asked_in)
+    bridge = Bridge(
+        end.tag,
+        int(end.is_caller),
+        partner_unique_did=partner_unique_did,
+        transfer_call_key=transfer_call_key,
+    )
     if partner is not None:
-        joint.partner_key, joint.partner_did, joint.partner_tag = (
+        bridge.partner_key, bridge.partner_did, bridge.partner_tag = (
             partner.key,
             partner.did,
             partner.tag,
         )
-        joint.partner_is_caller = int(partner.is_caller)
-    record.bridge_state = joint.encode()
+        bridge.partner_is_caller = int(partner.is_caller)
+    record.bridge_state = bridge.encode()
     update_bridge_flag(record)
 
 
@@ -409,17 +414,17 @@ def last_sent_cseq(leg: Leg, to_caller: bool) -> int:
     return generated + max(last - since, 0) if generated else last
 
 
-def rebase_cseq(leg: Leg, to_caller: bool, last: int, since: int) -> None:
-    """Adjust the CSeq offset towards one party after the party's peer has been replaced.
+def rebase_cseq(leg: Leg, to_caller: bool, last_sent: int, peer_cseq: int) -> None:
+    """Adjust the CSeq offset of requests to one party, after a transfer has replaced its peer.
 
-    The new peer's requests must continue the sequence that the party knows. `since` is the new
-    peer's last CSeq, and `last` the highest CSeq that the party has seen. Numbers may be skipped
-    but are never lowered, because the record stores the offset unsigned.
+    The new peer's requests must continue the CSeq sequence that the party knows. `peer_cseq` is the
+    new peer's last CSeq, and `last_sent` the highest CSeq that the party has received. Numbers may
+    be skipped but are never lowered, because the record stores the offset unsigned.
     """
-    last = max(last, since)
+    last_sent = max(last_sent, peer_cseq)
     if to_caller:
-        leg.cseq = leg.caller_offset_base_cseq = since
-        leg.caller_generated_cseq, leg.caller_previous_cseq_offset = last, 0
+        leg.cseq = leg.caller_offset_base_cseq = peer_cseq
+        leg.caller_generated_cseq, leg.caller_previous_cseq_offset = last_sent, 0
     else:
-        leg.caller_cseq = leg.offset_base_cseq = since
-        leg.generated_cseq, leg.previous_cseq_offset = last, 0
+        leg.caller_cseq = leg.offset_base_cseq = peer_cseq
+        leg.generated_cseq, leg.previous_cseq_offset = last_sent, 0

@@ -13,9 +13,10 @@ cdef int AT_LEGS, AT_NODE, FROM_URI, HEADER_BYTES, PROFILES, SOURCE, TO_URI, VAR
 cdef int LEG_ANSWERED, LEG_BYTES, LEG_DESTINATION, LEG_ENDED, LEG_TAG
 cdef int BRACKET, COLON, SEMICOLON
 cdef unsigned int ANSWER_INFERRED, END_INFERRED, FAILED, SUCCESS
-cdef bytes ANSWER_STEP, END_STEP, START_STEP, HEX, NOTHING, PLAIN
+cdef bytes ANSWER_STEP_FIELD, END_STEP_FIELD, START_STEP_FIELD, HEX_DIGITS, EMPTY_BYTES
+cdef bytes IS_PLAIN_JSON_BYTE
 cdef tuple ENDING_PARTIES, REASON_TEXTS, REMOTE_SOURCES
-cdef BytesBuilder _line
+cdef BytesBuilder _cdr_buffer
 
 @cython.locals(line=BytesBuilder, leg=Py_ssize_t)
 cpdef bytes format_cdr(bytes key, bytes payload, tuple variables)
@@ -31,7 +32,7 @@ cdef int _add_times(bytes payload) except -1
 cdef int _add_outcome(bytes payload) except -1
 @cython.locals(line=BytesBuilder, separator=bytes, name=bytes, value=bytes, found=bytes,
                index=Py_ssize_t)
-cdef int _add_lists(bytes payload, tuple variables) except -1
+cdef int _add_profiles_and_variables(bytes payload, tuple variables) except -1
 @cython.locals(p="const unsigned char *", line=BytesBuilder, statistics=bytes, attest=bytes,
                verstat=bytes, flags="unsigned int")
 cdef int _add_optional_fields(bytes payload, Py_ssize_t leg) except -1
@@ -45,7 +46,7 @@ cdef Py_ssize_t _answering_leg(bytes payload) except -1
 cdef bytes _host_of(bytes source)
 @cython.locals(p="const unsigned char *", plain="const unsigned char *", line=BytesBuilder,
                index=Py_ssize_t)
-cdef int _add_text(bytes prefix, bytes text) except -1
+cdef int _add_json_string(bytes prefix, bytes text) except -1
 @cython.locals(line=BytesBuilder, rest="unsigned int", unit="unsigned int")
 cdef int _add_seconds(bytes prefix, unsigned long long milliseconds) except -1
 cdef int _add_time_or_null(bytes prefix, unsigned long long milliseconds) except -1

@@ -12,7 +12,7 @@ import orjson
 
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.cdr_fields import CallDetailRecord
-from proxy.dialog.clock_steps import ANSWER_STEP, END_STEP, START_STEP
+from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, END_STEP_FIELD, START_STEP_FIELD
 from proxy.dialog.decoded import DialogRecord, encode
 from proxy.dialog.ended_call import read_caller_account, steady_time
 from proxy.dialog.fields import read_extension
@@ -61,14 +61,14 @@ REASON_TEXTS = tuple(END_REASON_TEXTS[reason].encode() for reason in EndReason)
 ENDING_PARTIES = tuple(ENDING_PARTY_BY_REASON.get(reason, b"proxy") for reason in EndReason)
 FAILED = int(EndReason.FAILED)
 SUCCESS = 200
-NOTHING = b""
-HEX = b"0123456789abcdef"
+EMPTY_BYTES = b""
+HEX_DIGITS = b"0123456789abcdef"
 # 1 for each byte that stands for itself in a JSON string
-PLAIN = bytes(0x20 <= byte < 0x7F and byte not in b'"\\' for byte in range(256))
+IS_PLAIN_JSON_BYTE = bytes(0x20 <= byte < 0x7F and byte not in b'"\\' for byte in range(256))
 COLON = ord(":")
 SEMICOLON = ord(";")
 BRACKET = ord("[")
-_line = BytesBuilder()
+_cdr_buffer = BytesBuilder()
 
 
 def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CallDetailRecord:
@@ -79,21 +79,21 @@ def build_cdr(record: DialogRecord, variables: Iterable[bytes] = ()) -> CallDeta
 
 def format_cdr(key: bytes, payload: bytes, variables: tuple[bytes, ...]) -> bytes:
     """Return the CDR of a call as one line of JSON, with its line feed."""
-    line = _line
+    line = _cdr_buffer
     line.reset()
     leg = _answering_leg(payload)
     _add_parties(key, payload, leg)
     _add_times(payload)
     _add_outcome(payload)
-    _add_lists(payload, variables)
+    _add_profiles_and_variables(payload, variables)
     _add_optional_fields(payload, leg)
     line.add(b"}\n")
     return line.to_bytes()
 
 
 def _add_parties(key: bytes, payload: bytes, leg: int) -> int:
-    """Add the fields that identify the call, its parties and its payer."""
-    p, k, line = payload, key, _line
+    """Append the CDR fields that identify the call, its caller and callee, and the billed user."""
+    p, k, line = payload, key, _cdr_buffer
     line.add(b'{"did":"')
     _add_hex(get_u16(p, AT_NODE))
     line.add(b".")
@@ -104,37 +104,46 @@ def _add_parties(key: bytes, payload: bytes, leg: int) -> int:
     line.add_number(get_u16(p, AT_NODE))
     tag_at = find_byte(k, 0, len(key), 0) + 1
     tag_end = find_byte(k, tag_at, len(key), 0)
-    _add_text(b',"call_id":', k[: tag_at - 1] if tag_at else key)
-    _add_text(
-        b',"caller_tag":', k[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else NOTHING
+    _add_json_string(b',"call_id":', k[: tag_at - 1] if tag_at else key)
+    _add_json_string(
+        b',"caller_tag":',
+        k[tag_at : tag_end if tag_end >= 0 else len(key)] if tag_at else EMPTY_BYTES,
     )
-    _add_text(b',"callee_tag":', read_leg_string(payload, leg, LEG_TAG) if leg else NOTHING)
-    _add_text(b',"caller":', read_dialog_string(payload, FROM_URI))
-    _add_text(b',"callee":', read_dialog_string(payload, TO_URI))
+    _add_json_string(
+        b',"callee_tag":', read_leg_string(payload, leg, LEG_TAG) if leg else EMPTY_BYTES
+    )
+    _add_json_string(b',"caller":', read_dialog_string(payload, FROM_URI))
+    _add_json_string(b',"callee":', read_dialog_string(payload, TO_URI))
     account, forwarder = read_caller_account(payload), read_extension(payload, b"forwarded_by")
     source, bridge = read_dialog_string(payload, SOURCE), read_extension(payload, b"joined")
-    _add_text(b',"account":', account)
-    _add_text(b',"forwarded_by":', forwarder)
-    _add_text(b',"transferred_by":', read_extension(payload, b"transferred_by"))
-    _add_text(b',"billed_to":', forwarder or account or _host_of(source))
-    _add_text(b',"joined":', Bridge.decode(bridge).partner_unique_did if bridge else NOTHING)
-    _add_text(b',"source":', source)
-    destination = read_leg_string(payload, leg, LEG_DESTINATION) if leg else NOTHING
-    return _add_text(b',"destination":', destination)
+    _add_json_string(b',"account":', account)
+    _add_json_string(b',"forwarded_by":', forwarder)
+    _add_json_string(b',"transferred_by":', read_extension(payload, b"transferred_by"))
+    _add_json_string(b',"billed_to":', forwarder or account or _host_of(source))
+    _add_json_string(
+        b',"joined":', Bridge.decode(bridge).partner_unique_did if bridge else EMPTY_BYTES
+    )
+    _add_json_string(b',"source":', source)
+    destination = read_leg_string(payload, leg, LEG_DESTINATION) if leg else EMPTY_BYTES
+    return _add_json_string(b',"destination":', destination)
 
 
 def _add_times(payload: bytes) -> int:
-    """Add the wall clock times, and the durations by the steady clock."""
+    """Append the call's timestamps and durations to the CDR being built.
+
+    Timestamps are wall-clock times. Durations are unaffected by changes of the system clock
+    (clock_steps.py).
+    """
     p = payload
     answered = get_u64(p, AT_ANSWERED)
     _add_seconds(b',"start":', get_u64(p, AT_CREATED))
     _add_time_or_null(b',"answer":', answered)
     _add_seconds(b',"end":', get_u64(p, AT_ENDED))
     start, end = (
-        steady_time(payload, AT_CREATED, START_STEP),
-        steady_time(payload, AT_ENDED, END_STEP),
+        steady_time(payload, AT_CREATED, START_STEP_FIELD),
+        steady_time(payload, AT_ENDED, END_STEP_FIELD),
     )
-    answer = steady_time(payload, AT_ANSWERED, ANSWER_STEP) if answered else end
+    answer = steady_time(payload, AT_ANSWERED, ANSWER_STEP_FIELD) if answered else end
     _add_seconds(b',"setup_time":', answer - start if answer > start else 0)
     return _add_seconds(b',"duration":', end - answer if end > answer else 0)
 
@@ -145,50 +154,52 @@ def _add_outcome(payload: bytes) -> int:
     is_answered, reason = get_u64(p, AT_ANSWERED) > 0, get_u16(p, AT_END_REASON)
     refuser = read_extension(payload, b"refuser")
     is_local = reason == FAILED and len(refuser) > 0 and not refuser.startswith(REMOTE_SOURCES)
-    _line.add(b',"code":')
-    _line.add_number(SUCCESS if is_answered else get_u16(p, AT_END_CODE))
-    _add_text(b',"reason":', REASON_TEXTS[reason])
-    _add_text(b',"hung_up":', b"proxy" if is_local else ENDING_PARTIES[reason])
-    _add_text(b',"refused_by":', NOTHING if is_answered else refuser)
-    _add_text(b',"phrase":', NOTHING if is_answered else read_extension(payload, b"phrase"))
-    _add_text(b',"gateways":', read_extension(payload, b"gateways"))
-    return _add_text(b',"number":', read_extension(payload, b"number"))
+    _cdr_buffer.add(b',"code":')
+    _cdr_buffer.add_number(SUCCESS if is_answered else get_u16(p, AT_END_CODE))
+    _add_json_string(b',"reason":', REASON_TEXTS[reason])
+    _add_json_string(b',"hung_up":', b"proxy" if is_local else ENDING_PARTIES[reason])
+    _add_json_string(b',"refused_by":', EMPTY_BYTES if is_answered else refuser)
+    _add_json_string(
+        b',"phrase":', EMPTY_BYTES if is_answered else read_extension(payload, b"phrase")
+    )
+    _add_json_string(b',"gateways":', read_extension(payload, b"gateways"))
+    return _add_json_string(b',"number":', read_extension(payload, b"number"))
 
 
-def _add_lists(payload: bytes, variables: tuple[bytes, ...]) -> int:
+def _add_profiles_and_variables(payload: bytes, variables: tuple[bytes, ...]) -> int:
     """Add the call's profiles, and those of its variables that `variables` names."""
-    line = _line
+    line = _cdr_buffer
     line.add(b',"profiles":[')
     separator = b"["
     for name, value in decode_pairs(read_dialog_string(payload, PROFILES)):
-        _add_text(separator, name)
-        _add_text(b",", value)
+        _add_json_string(separator, name)
+        _add_json_string(b",", value)
         line.add(b"]")
         separator = b",["
     line.add(b'],"variables":{')
-    separator = NOTHING
+    separator = EMPTY_BYTES
     for index in range(len(variables)):
         name = variables[index]
         found = find_pair_value(read_dialog_string(payload, VARIABLES), name)
         if found is not None and variables.index(name) == index:
-            _add_text(separator, name)
-            _add_text(b":", found)
+            _add_json_string(separator, name)
+            _add_json_string(b":", found)
             separator = b","
     return line.add(b"}")
 
 
 def _add_optional_fields(payload: bytes, leg: int) -> int:
-    """Add the fields that are present only if they apply."""
-    p, line = payload, _line
+    """Append the CDR fields that are omitted when they do not apply to the call."""
+    p, line = payload, _cdr_buffer
     statistics = read_extension(payload, b"heard")
     if statistics:
         line.add(_media_field(statistics))
     _add_forks(payload, leg)
     attest, verstat = read_extension(payload, b"attest"), read_extension(payload, b"verstat")
     if attest or verstat:
-        _add_text(b',"attest":', attest)
-        _add_text(b',"origid":', read_extension(payload, b"origid"))
-        _add_text(b',"verstat":', verstat)
+        _add_json_string(b',"attest":', attest)
+        _add_json_string(b',"origid":', read_extension(payload, b"origid"))
+        _add_json_string(b',"verstat":', verstat)
     flags = get_u32(p, AT_FLAGS)
     if flags & ANSWER_INFERRED:
         line.add(
@@ -200,24 +211,30 @@ def _add_optional_fields(payload: bytes, leg: int) -> int:
 
 
 def _media_field(statistics: bytes) -> bytes:
-    """Return the `media` field, or nothing if another node has sent invalid JSON for it."""
+    """Return the CDR's `media` field with the media statistics.
+
+    The result is empty if another node has sent invalid JSON for them.
+    """
     try:
         return b',"media":' + orjson.dumps(orjson.loads(statistics))
     except (orjson.JSONDecodeError, orjson.JSONEncodeError):
-        return NOTHING
+        return EMPTY_BYTES
 
 
 def _add_forks(payload: bytes, first: int) -> int:
-    """Add the callees that have answered besides the one whose leg is at offset `first`."""
-    p, line = payload, _line
+    """Append to the CDR the additional callees that answered a forked INVITE.
+
+    `first` is the offset of the leg that the CDR already names as the callee.
+    """
+    p, line = payload, _cdr_buffer
     has_forks = False
     leg = HEADER_BYTES
     while leg < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
         if leg != first and get_u64(p, leg + LEG_ANSWERED):
             line.add(b"," if has_forks else b',"forks":[')
             has_forks = True
-            _add_text(b'{"callee_tag":', read_leg_string(payload, leg, LEG_TAG))
-            _add_text(b',"destination":', read_leg_string(payload, leg, LEG_DESTINATION))
+            _add_json_string(b'{"callee_tag":', read_leg_string(payload, leg, LEG_TAG))
+            _add_json_string(b',"destination":', read_leg_string(payload, leg, LEG_DESTINATION))
             _add_seconds(b',"answer":', get_u64(p, leg + LEG_ANSWERED))
             _add_time_or_null(b',"end":', get_u64(p, leg + LEG_ENDED))
             line.add(b"}")
@@ -247,13 +264,13 @@ def _host_of(source: bytes) -> bytes:
     while end > 0 and p[end] != COLON:
         end -= 1
     if end <= 0:
-        return NOTHING
+        return EMPTY_BYTES
     return p[1 : end - 1] if p[0] == BRACKET and end > 1 else p[:end]
 
 
-def _add_text(prefix: bytes, text: bytes) -> int:
+def _add_json_string(prefix: bytes, text: bytes) -> int:
     """Add `prefix`, and then `text` as a JSON string."""
-    p, plain, line = text, PLAIN, _line
+    p, plain, line = text, IS_PLAIN_JSON_BYTE, _cdr_buffer
     line.add(prefix)
     for index in range(len(text)):
         if not plain[p[index]]:
@@ -265,13 +282,13 @@ def _add_text(prefix: bytes, text: bytes) -> int:
 
 def _add_seconds(prefix: bytes, milliseconds: int) -> int:
     """Add `prefix`, and then a number of seconds with one to three decimals."""
-    line = _line
+    line = _cdr_buffer
     line.add(prefix)
     line.add_number(milliseconds // 1000)
     line.add(b".")
     rest, unit = milliseconds % 1000, 100
     while True:
-        line.add_slice(HEX, rest // unit, rest // unit + 1)
+        line.add_slice(HEX_DIGITS, rest // unit, rest // unit + 1)
         rest %= unit
         if rest == 0:
             return 0
@@ -281,14 +298,14 @@ def _add_seconds(prefix: bytes, milliseconds: int) -> int:
 def _add_time_or_null(prefix: bytes, milliseconds: int) -> int:
     if milliseconds:
         return _add_seconds(prefix, milliseconds)
-    _line.add(prefix)
-    return _line.add(b"null")
+    _cdr_buffer.add(prefix)
+    return _cdr_buffer.add(b"null")
 
 
 def _add_hex(number: int) -> int:
     if number > 15:
         _add_hex(number >> 4)
-    return _line.add_slice(HEX, number & 15, (number & 15) + 1)
+    return _cdr_buffer.add_slice(HEX_DIGITS, number & 15, (number & 15) + 1)
 
 
 def ms_to_seconds(milliseconds: int) -> float:

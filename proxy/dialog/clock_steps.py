@@ -18,35 +18,38 @@ from proxy.shm import layout
 from proxy.shm.dialog_table import DialogTable
 
 # extension fields
-START_STEP: Final = b"start_step"
-ANSWER_STEP: Final = b"answer_step"
-END_STEP: Final = b"end_step"
+START_STEP_FIELD: Final = b"start_step"
+ANSWER_STEP_FIELD: Final = b"answer_step"
+END_STEP_FIELD: Final = b"end_step"
 
 # Header words of the dialog table: the base, or 0 if it is not set; the last clock step.
-STEADY_BASE_AT: Final = layout.KIND_WORDS_AT + 128
-_LAST_STEP_AT: Final = layout.KIND_WORDS_AT + 136
+STEADY_BASE_AT: Final = layout.CUSTOM_HEADER_OFFSET + 128
+_LAST_STEP_AT: Final = layout.CUSTOM_HEADER_OFFSET + 136
 MIN_STEP_MS: Final = 100  # a smaller difference may come from reading the clocks one by one
-_WORD: Final = 1 << 64
+_U64_MODULUS: Final = 1 << 64
 
 
 @lru_cache(maxsize=8)  # after a step, every call stores it three times
-def encode_step(step_ms: int) -> bytes:
-    """Return a clock step as the value of an extension field."""
+def encode_clock_step(step_ms: int) -> bytes:
+    """Serialize a clock step (how far the system clock was adjusted, in ms) for a dialog record."""
     return step_ms.to_bytes(8, "little", signed=True)
 
 
-def decode_step(value: bytes) -> int:
-    """Return the clock step in the value of an extension field, or 0 if that is empty."""
+def decode_clock_step(value: bytes) -> int:
+    """Parse a clock step (how far the system clock was adjusted, in ms); an empty value gives 0."""
     return int.from_bytes(value[:8], "little", signed=True)
 
 
-def read_step(payload: bytes, name: bytes) -> int:
-    """Return one of the clock steps in an encoded dialog record."""
-    return decode_step(read_extension(payload, name))
+def read_clock_step(payload: bytes, name: bytes) -> int:
+    """Return the system clock adjustment in ms that a dialog record stores in the field `name`."""
+    return decode_clock_step(read_extension(payload, name))
 
 
 class SteadyClock:
-    """The base of this node's steady clock. Times are in ms."""
+    """A clock for call durations that is unaffected by adjustments of the system clock.
+
+    It is the monotonic clock plus a base, which is stored in the dialog table. Times are in ms.
+    """
 
     def __init__(self, table: DialogTable) -> None:
         self._arena = table.arena
@@ -61,7 +64,11 @@ class SteadyClock:
         self._write(STEADY_BASE_AT, max(1, wall - monotonic - self._read(_LAST_STEP_AT)))
 
     def tick(self, wall: int, monotonic: int) -> None:
-        """Save the clock step for the next start; start the clock after an in-place upgrade."""
+        """Store the current difference between wall clock and steady clock, for the next server
+        start.
+
+        After an in-place upgrade the steady clock may not be running yet; it is then started.
+        """
         if self._read(STEADY_BASE_AT):
             self._write(_LAST_STEP_AT, self.step(wall, monotonic))
         else:
@@ -80,8 +87,8 @@ class SteadyClock:
 
     def _read(self, at: int) -> int:
         word: int = self._arena.u64(at)
-        return word - _WORD if word >= _WORD // 2 else word
+        return word - _U64_MODULUS if word >= _U64_MODULUS // 2 else word
 
     def _write(self, at: int, value: int) -> None:
         if value != self._read(at):  # an idle server does not dirty the page
-            self._arena.put_u64(at, value % _WORD)
+            self._arena.put_u64(at, value % _U64_MODULUS)

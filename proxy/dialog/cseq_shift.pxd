@@ -2,9 +2,10 @@ cimport cython
 
 from proxy.shm.packed cimport get_u32
 
-cdef int LEG_PREV_SHIFT, LEG_CALLER_PREV_SHIFT, LEG_CALLER_GENERATED, LEG_CALLER_SHIFT_BASE
-cdef int LEG_GENERATED
-cdef int LEG_SHIFT_BASE
+cdef int LEG_PREV_CSEQ_SHIFT, LEG_CALLER_PREV_SHIFT, LEG_CALLER_GENERATED_CSEQ
+cdef int LEG_CALLER_SHIFT_BASE
+cdef int LEG_GENERATED_CSEQ
+cdef int LEG_CSEQ_SHIFT_BASE
 
 @cython.locals(generated="unsigned int", since="unsigned int")
 cpdef unsigned int forwarded_cseq(

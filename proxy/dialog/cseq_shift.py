@@ -17,12 +17,12 @@ import cython
 
 from proxy.dialog.decoded import Leg
 from proxy.dialog.layout import (
-    LEG_CALLER_GENERATED,
+    LEG_CALLER_GENERATED_CSEQ,
     LEG_CALLER_PREV_SHIFT,
     LEG_CALLER_SHIFT_BASE,
-    LEG_GENERATED,
-    LEG_PREV_SHIFT,
-    LEG_SHIFT_BASE,
+    LEG_CSEQ_SHIFT_BASE,
+    LEG_GENERATED_CSEQ,
+    LEG_PREV_CSEQ_SHIFT,
 )
 from proxy.limits.bounds import MAX_CSEQ
 
@@ -32,24 +32,34 @@ if not cython.compiled:
 
 def forwarded_cseq(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
     """Return the CSeq with which to forward a request that was received with CSeq `number`."""
-    generated = get_u32(payload, leg + (LEG_CALLER_GENERATED if to_caller else LEG_GENERATED))
+    generated = get_u32(
+        payload, leg + (LEG_CALLER_GENERATED_CSEQ if to_caller else LEG_GENERATED_CSEQ)
+    )
     if generated == 0:
         return number
-    since = get_u32(payload, leg + (LEG_CALLER_SHIFT_BASE if to_caller else LEG_SHIFT_BASE))
+    since = get_u32(payload, leg + (LEG_CALLER_SHIFT_BASE if to_caller else LEG_CSEQ_SHIFT_BASE))
     if number > since:
         return number + generated - since
-    return number + get_u32(payload, leg + (LEG_CALLER_PREV_SHIFT if to_caller else LEG_PREV_SHIFT))
+    return number + get_u32(
+        payload, leg + (LEG_CALLER_PREV_SHIFT if to_caller else LEG_PREV_CSEQ_SHIFT)
+    )
 
 
 def original_cseq(payload: bytes, leg: int, to_caller: bool, number: int) -> int:
     """Return the original CSeq of a request that was forwarded with CSeq `number`."""
-    generated = get_u32(payload, leg + (LEG_CALLER_GENERATED if to_caller else LEG_GENERATED))
+    generated = get_u32(
+        payload, leg + (LEG_CALLER_GENERATED_CSEQ if to_caller else LEG_GENERATED_CSEQ)
+    )
     if generated == 0:
         return number
     if number > generated:
-        since = get_u32(payload, leg + (LEG_CALLER_SHIFT_BASE if to_caller else LEG_SHIFT_BASE))
+        since = get_u32(
+            payload, leg + (LEG_CALLER_SHIFT_BASE if to_caller else LEG_CSEQ_SHIFT_BASE)
+        )
         return number - generated + since
-    return number - get_u32(payload, leg + (LEG_CALLER_PREV_SHIFT if to_caller else LEG_PREV_SHIFT))
+    return number - get_u32(
+        payload, leg + (LEG_CALLER_PREV_SHIFT if to_caller else LEG_PREV_CSEQ_SHIFT)
+    )
 
 
 def allocate_cseq(leg: Leg, to_caller: bool, number: int = 0) -> int:
@@ -87,15 +97,17 @@ def allocate_cseq(leg: Leg, to_caller: bool, number: int = 0) -> int:
     return taken[0]
 
 
-def _next_shift_state(last: int, generated: int, since: int, before: int) -> tuple[int, int, int]:
+def _next_shift_state(
+    last_received: int, generated_cseq: int, base_cseq: int, previous_offset: int
+) -> tuple[int, int, int]:
     """Return a leg's CSeq renumbering state after one more locally generated request.
 
-    `last` is the last CSeq received from the party. The result holds the generated request's CSeq,
-    the party's CSeq at that time, and the offset that applies up to that CSeq.
+    `last_received` is the last CSeq received from the party. The result holds the generated
+    request's CSeq, the party's CSeq at that time, and the offset that applies up to that CSeq.
     """
-    if generated == 0:
-        return last + 1, last, 0
-    if last > since:
-        shift = generated - since
-        return last + shift + 1, last, shift
-    return generated + 1, since, before
+    if generated_cseq == 0:
+        return last_received + 1, last_received, 0
+    if last_received > base_cseq:
+        shift = generated_cseq - base_cseq
+        return last_received + shift + 1, last_received, shift
+    return generated_cseq + 1, base_cseq, previous_offset

@@ -22,7 +22,7 @@ BRIDGE_NOTIFY_TIMEOUT_S = 5  # how long an ended dialog waits for its bridged ca
 ACK_TIMEOUT_S = 60  # an answered call without an ACK is ended after this time, as in Kamailio
 TRANSFER_RECHECK_S = 2  # interval for checking that a transfer is still in progress
 ANYCAST_TAKEOVER_S = 10  # delay before another node with the same anycast address handles a call
-ADOPTION_S = 600  # a dialog overdue for this long is assumed to be abandoned by its node
+ABANDONED_DIALOG_S = 600  # a dialog overdue for this long is assumed to be abandoned by its node
 OPTIONS_PING = at.PING_CALLER | at.PING_CALLEE
 REINVITE_PING = at.REINVITE_PING_CALLER | at.REINVITE_PING_CALLEE
 # these flags may require us to send a re-INVITE
@@ -31,7 +31,7 @@ NEEDS_SDP_FLAGS = REINVITE_PING | at.HAS_SESSION_TIMER
 NEEDS_CHECK_FLAGS = (
     OPTIONS_PING
     | REINVITE_PING
-    | at.END_ON_RACE
+    | at.END_ON_CANCEL_RACE
     | at.END_REQUESTED
     | at.HAS_BRIDGE_STATE
     | at.HAS_SESSION_TIMER
@@ -83,7 +83,7 @@ def due_end_reason(record: DialogRecord, now: int, intervals: DialogTimerSetting
 
 def _has_cancel_race(record: DialogRecord) -> bool:
     """Return True if a CANCEL and a 2xx crossed and the policy wants such calls ended."""
-    return bool(record.flags & at.RACE) and bool(record.flags & at.END_ON_RACE)
+    return bool(record.flags & at.CANCEL_RACE) and bool(record.flags & at.END_ON_CANCEL_RACE)
 
 
 def _ack_deadline(record: DialogRecord) -> int:

@@ -22,9 +22,9 @@ from proxy.shm.opensips_hash import opensips_hash
 from proxy.shm.words import put_u16, put_u32
 
 
-def _int_field(where: int, size: int, default: int = 0) -> Any:
-    """Declare an integer field of `size` bytes at offset `where` in the record header."""
-    return field(default=default, metadata={"number": slice(where, where + size)})
+def _int_field(offset: int, size: int, default: int = 0) -> Any:
+    """Declare an integer field of `size` bytes at offset `offset` in the record header."""
+    return field(default=default, metadata={"number": slice(offset, offset + size)})
 
 
 def _string_field(index: int) -> Any:
@@ -59,17 +59,17 @@ class Leg:
     # last CSeq that the caller sent to this callee
     caller_cseq: int = _int_field(at.LEG_CALLER_CSEQ, 4)
     # CSeq of our last own request to this callee
-    generated_cseq: int = _int_field(at.LEG_GENERATED, 4)
+    generated_cseq: int = _int_field(at.LEG_GENERATED_CSEQ, 4)
     # CSeq of our last own request to the caller on this callee's behalf
-    caller_generated_cseq: int = _int_field(at.LEG_CALLER_GENERATED, 4)
+    caller_generated_cseq: int = _int_field(at.LEG_CALLER_GENERATED_CSEQ, 4)
     answered_at_ms: int = _int_field(at.LEG_ANSWERED, 8)
     ended_at_ms: int = _int_field(at.LEG_ENDED, 8)
     end_reason: int = _int_field(at.LEG_END_REASON, 2, EndReason.NONE)
     end_code: int = _int_field(at.LEG_END_CODE, 2)
     # value of `caller_cseq` when `generated_cseq` was assigned
-    offset_base_cseq: int = _int_field(at.LEG_SHIFT_BASE, 4)
+    offset_base_cseq: int = _int_field(at.LEG_CSEQ_SHIFT_BASE, 4)
     # offset added to the caller's CSeqs up to `offset_base_cseq`
-    previous_cseq_offset: int = _int_field(at.LEG_PREV_SHIFT, 4)
+    previous_cseq_offset: int = _int_field(at.LEG_PREV_CSEQ_SHIFT, 4)
     # value of `cseq` when `caller_generated_cseq` was assigned
     caller_offset_base_cseq: int = _int_field(at.LEG_CALLER_SHIFT_BASE, 4)
     caller_previous_cseq_offset: int = _int_field(at.LEG_CALLER_PREV_SHIFT, 4)
@@ -96,16 +96,16 @@ class DialogRecord:
     dialog_id_number: int = _int_field(at.AT_DID, 8)
     state: int = _int_field(at.AT_STATE, 1, DialogState.UNCONFIRMED)
     version: int = _int_field(at.AT_VERSION, 8)
-    owner_node: int = _int_field(at.AT_OWNER, 2)
+    owner_node: int = _int_field(at.AT_OWNER_NODE, 2)
     created_ms: int = _int_field(at.AT_CREATED, 8)
     answered_ms: int = _int_field(at.AT_ANSWERED, 8)
     ended_ms: int = _int_field(at.AT_ENDED, 8)
     timeout_at: int = _int_field(at.AT_TIMEOUT, 4)
     lifetime_s: int = _int_field(at.AT_LIFETIME, 4)
-    next_check_at: int = _int_field(at.AT_DUE, 4)
+    next_check_at: int = _int_field(at.AT_NEXT_CHECK, 4)
     flags: int = _int_field(at.AT_FLAGS, 4)
     user_flags: int = _int_field(at.AT_USER_FLAGS, 4)
-    invite_branch_hash: int = _int_field(at.AT_BRANCH, 4)  # hash of the INVITE's Via branch
+    invite_branch_hash: int = _int_field(at.AT_BRANCH_HASH, 4)  # hash of the INVITE's Via branch
     invite_cseq: int = _int_field(at.AT_INVITE_CSEQ, 4)
     end_reason: int = _int_field(at.AT_END_REASON, 2, EndReason.NONE)
     end_code: int = _int_field(at.AT_END_CODE, 2)
@@ -211,10 +211,16 @@ class RecordLayout:
     """
 
     def __init__(self, kind: type[Any], strings: int) -> None:
-        said = [(each.name, each.metadata) for each in fields(kind)]
-        self.numbers: dict[str, slice] = {n: how["number"] for n, how in said if "number" in how}
-        self.texts: dict[str, int] = {n: how["text"] for n, how in said if "text" in how}
-        self.extensions: dict[bytes, str] = {how["later"]: n for n, how in said if "later" in how}
+        declarations = [(each.name, each.metadata) for each in fields(kind)]
+        self.numbers: dict[str, slice] = {
+            n: metadata["number"] for n, metadata in declarations if "number" in metadata
+        }
+        self.texts: dict[str, int] = {
+            n: metadata["text"] for n, metadata in declarations if "text" in metadata
+        }
+        self.extensions: dict[bytes, str] = {
+            metadata["later"]: n for n, metadata in declarations if "later" in metadata
+        }
         self.strings = strings  # the last string holds the extension fields
 
     def decode_fields(self, header: bytes, text_at: Callable[[int], bytes]) -> dict[str, Any]:
@@ -297,7 +303,7 @@ def encode(record: DialogRecord) -> bytes:
     legs = []
     for callee in record.callees:
         leg = bytearray(at.LEG_BYTES)
-        put_u32(leg, at.LEG_AT_STRINGS, sum(map(len, strings)))
+        put_u32(leg, at.LEG_STRINGS_OFFSET, sum(map(len, strings)))
         texts = LEG_LAYOUT.encode_fields(leg, callee)
         _put_lengths(leg, at.LEG_LENGTHS, texts)
         legs.append(leg)
@@ -306,8 +312,8 @@ def encode(record: DialogRecord) -> bytes:
     return b"".join([head, *legs, *strings])
 
 
-def _put_lengths(head: bytearray, where: int, strings: list[bytes]) -> None:
+def _put_lengths(head: bytearray, offset: int, strings: list[bytes]) -> None:
     for index, one in enumerate(strings):
         if len(one) > 0xFFFF:
             raise CorruptRecord("a string of a dialog is longer than 65535 bytes")
-        put_u16(head, where + 2 * index, len(one))
+        put_u16(head, offset + 2 * index, len(one))

@@ -18,12 +18,12 @@ from proxy.shm.packed cimport frozen_copy, mutable_copy, get_u32, get_u64, put_u
 from proxy.sip.message cimport Message
 from proxy.shm.named_values cimport encode_pairs, decode_pairs, find_pair_value
 
-cdef bytes TABLE
-cdef int EVENT_COUNT, EARLY, DELETED, ACK, BYE, FAILURE, TIMEOUT, FAILED, BY_CANCEL
+cdef bytes TRANSITION_TABLE
+cdef int EVENT_COUNT, EARLY, DELETED, ACK, BYE, FAILURE, TIMEOUT, REASON_FAILED, REASON_CANCELLED
 cdef int MAX_COMMIT_ATTEMPTS
-cdef int AT_DUE, AT_END_CODE, AT_FLAGS, AT_PROFILES, AT_STATE
+cdef int AT_NEXT_CHECK, AT_END_CODE, AT_FLAGS, AT_PROFILES, AT_STATE
 cdef int LEG_ANSWERED, LEG_CALLER_CSEQ, LEG_CSEQ, LEG_STATE, LEG_TAG, PROFILES, VARIABLES
-cdef bytes NOTHING
+cdef bytes EMPTY_BYTES
 cdef unsigned long long UNREPLICATED, WRITE_FAILED
 cdef int MAX_DIALOG_PROFILES, MAX_VARIABLES_BYTES
 cdef int EXPIRED_DIALOGS, FAILED_DIALOGS, PROFILE_REFUSALS, PROFILES_FULL
@@ -50,10 +50,10 @@ cdef class Dialog:
     cpdef bint join_profile(self, bytes name, bytes value, unsigned int limit) except -1
     @cython.locals(draft=bytearray, _=int, callee=CalleeResponse)
     cpdef on_provisional(self, Message response, bytes socket, bytes destination,
-                      bytes contact=*, bytes reached=*, int flags=*)
+                      bytes contact=*, bytes real_address=*, int flags=*)
     @cython.locals(draft=bytearray, _=int, revived=bint, callee=CalleeResponse)
     cpdef on_answer(self, Message response, bytes socket, bytes destination,
-                   bytes contact=*, bytes reached=*, int flags=*)
+                   bytes contact=*, bytes real_address=*, int flags=*)
     @cython.locals(draft=bytearray, _=int, leg=Py_ssize_t, payload=bytes, has_missed_2xx=bint)
     cpdef on_ack(self, bint to_success=*)
     @cython.locals(draft=bytearray, _=int, was_live=bint, ended=bint)
@@ -78,9 +78,9 @@ cdef class Dialog:
     @cython.locals(stamp="unsigned long long", found=bytes, leg=Py_ssize_t, tag=bytes)
     cdef bint _reload(self) except -1
     @cython.locals(leg=Py_ssize_t)
-    cdef bint _lacks_answer(self) except -1
+    cdef bint _may_have_missed_2xx(self) except -1
     @cython.locals(source=bytes, rang_ms="long long")
-    cdef unsigned int _inference_flags(self, int reason) except? 1
+    cdef unsigned int _inferred_end_flags(self, int reason) except? 1
     @cython.locals(payload=bytes, before=bytes, at=int)
     cdef bytearray _with_clock_step(self, bytearray draft)
     cdef _count_end(self, int event, int state)

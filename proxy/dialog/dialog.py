@@ -12,7 +12,7 @@ from functools import partial
 
 import cython
 
-from proxy.dialog.clock_steps import ANSWER_STEP, END_STEP, encode_step
+from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, END_STEP_FIELD, encode_clock_step
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.fields import (
     copy_with_extension,
@@ -25,10 +25,10 @@ from proxy.dialog.fields import (
 from proxy.dialog.layout import (
     AT_ANSWERED,
     AT_CREATED,
-    AT_DUE,
     AT_END_CODE,
     AT_ENDED,
     AT_FLAGS,
+    AT_NEXT_CHECK,
     AT_PROFILES,
     AT_STATE,
     END_INFERENCE_FLAGS,
@@ -91,16 +91,16 @@ from proxy.sip.message import Message
 if not cython.compiled:
     from proxy.shm.words import frozen_copy, get_u32, get_u64, mutable_copy, put_u16, put_u32
 
-TABLE = flatten_transitions()
+TRANSITION_TABLE = flatten_transitions()
 EARLY = int(DialogState.EARLY)
 DELETED = int(DialogState.DELETED)
 ACK = int(DialogEvent.ACK)
 BYE = int(DialogEvent.BYE)
 FAILURE = int(DialogEvent.FAILURE)
 TIMEOUT = int(DialogEvent.TIMEOUT)
-FAILED = int(EndReason.FAILED)
-BY_CANCEL = int(EndReason.CANCELLED)
-NOTHING = b""
+REASON_FAILED = int(EndReason.FAILED)
+REASON_CANCELLED = int(EndReason.CANCELLED)
+EMPTY_BYTES = b""
 MAX_COMMIT_ATTEMPTS = 8  # maximum consecutive commits lost to other processes
 # special stamp: the record has not yet been replicated from another node
 UNREPLICATED_STAMP = 0xFFFFFFFFFFFFFFFF
@@ -178,17 +178,17 @@ class Dialog:
         response: Message,
         socket: bytes,
         destination: bytes,
-        contact: bytes = NOTHING,
-        reached: bytes = NOTHING,
+        contact: bytes = EMPTY_BYTES,
+        real_address: bytes = EMPTY_BYTES,
         flags: int = 0,
     ) -> None:
         """Record a provisional response (101 to 199) that is forwarded upstream.
 
         The INVITE was sent from `socket` to `destination`. `contact` is the callee's Contact if it
-        was rewritten, `reached` is its real address if that differs from the Contact, and `flags`
-        are the leg's flags.
+        was rewritten, `real_address` is its real address if that differs from the Contact, and
+        `flags` are the leg's flags.
         """
-        callee = CalleeResponse(response, socket, destination, contact, reached, flags)
+        callee = CalleeResponse(response, socket, destination, contact, real_address, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
             draft = record_after_1xx(self.encoded_record, self.store, self.did, callee)
             if draft is None or self._commit(draft):
@@ -199,12 +199,12 @@ class Dialog:
         response: Message,
         socket: bytes,
         destination: bytes,
-        contact: bytes = NOTHING,
-        reached: bytes = NOTHING,
+        contact: bytes = EMPTY_BYTES,
+        real_address: bytes = EMPTY_BYTES,
         flags: int = 0,
     ) -> None:
         """Record a 2xx to the INVITE that is forwarded upstream."""
-        callee = CalleeResponse(response, socket, destination, contact, reached, flags)
+        callee = CalleeResponse(response, socket, destination, contact, real_address, flags)
         for _ in range(MAX_COMMIT_ATTEMPTS):
             revived = self.encoded_record[AT_STATE] == DELETED
             draft = record_after_2xx(
@@ -214,7 +214,7 @@ class Dialog:
                 return
             if self._commit(draft):
                 if self.commit_failed:
-                    answer = (response, socket, destination, contact, reached, flags)
+                    answer = (response, socket, destination, contact, real_address, flags)
                     self.store.queue_retry(partial(self.on_answer, *answer))
                 elif self.encoded_record[AT_STATE] == DELETED:
                     self._leave_all_profiles()
@@ -234,8 +234,8 @@ class Dialog:
                 return
             payload = self.encoded_record
             has_missed_2xx = to_success and not get_u64(payload, leg + LEG_ANSWERED)
-            if has_missed_2xx and self._lacks_answer():
-                self.store.on_unplaced_message(self, ACK, 0, 0)
+            if has_missed_2xx and self._may_have_missed_2xx():
+                self.store.on_unmatched_ack_or_bye(self, ACK, 0, 0)
                 self._reload()
                 return
             if has_missed_2xx and payload[leg + LEG_STATE] == EARLY:
@@ -258,8 +258,8 @@ class Dialog:
         Return True if it ended the last dialog of the call.
         """
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            if self._lacks_answer() and is_bye_successful(status):
-                ended = bool(self.store.on_unplaced_message(self, BYE, cseq, status))
+            if self._may_have_missed_2xx() and is_bye_successful(status):
+                ended = bool(self.store.on_unmatched_ack_or_bye(self, BYE, cseq, status))
                 self._reload()
                 return ended
             was_live = self.encoded_record[AT_STATE] != DELETED
@@ -329,7 +329,7 @@ class Dialog:
 
     def on_failure(self, status: int) -> bool:
         """End the dialog after a final response of 300 or more; return True if it ended now."""
-        reason = BY_CANCEL if self.cancelled else FAILED
+        reason = REASON_CANCELLED if self.cancelled else REASON_FAILED
         return self.end(FAILURE, reason, status)
 
     def extend_setup_deadline(self) -> None:
@@ -343,7 +343,7 @@ class Dialog:
             if p[AT_STATE] > EARLY or is_setup_deadline_fresh(self.encoded_record, self.store):
                 return
             draft = mutable_copy(self.encoded_record)
-            put_u32(draft, AT_DUE, self.store.wall + self.store.rules.setup_seconds)
+            put_u32(draft, AT_NEXT_CHECK, self.store.wall + self.store.rules.setup_seconds)
             if self._commit(draft):
                 return
 
@@ -358,12 +358,12 @@ class Dialog:
         for _ in range(MAX_COMMIT_ATTEMPTS):
             p = self.encoded_record
             state = p[AT_STATE]
-            if TABLE[state * EVENT_COUNT + event] != DELETED:
+            if TRANSITION_TABLE[state * EVENT_COUNT + event] != DELETED:
                 return False
             draft = mutable_copy(self.encoded_record)
             if code:
                 put_u16(draft, AT_END_CODE, code)
-            inferred = self._inference_flags(reason) if self.store.rules.replicated else 0
+            inferred = self._inferred_end_flags(reason) if self.store.rules.replicated else 0
             put_u32(draft, AT_FLAGS, get_u32(p, AT_FLAGS) | flags | inferred)
             mark_dialog_ended(draft, self.store, reason, self.store.wall_ms, self.cancelled)
             if self._commit(draft):
@@ -503,10 +503,11 @@ class Dialog:
     # -- internals ----------------------------------------------------------------------------
 
     def _commit(self, draft: bytearray) -> bool:
-        """Write the changed record `draft`; return False if another process wrote first.
+        """Write the changed dialog record `draft`; return False if the change must be retried.
 
-        The record is then reloaded for a retry. True means success, or that nothing can be done
-        now: the record is gone, or the write failed and `commit_failed` is set.
+        False means that another process wrote first, and the record has been reloaded. True means
+        that no retry is needed now: the write succeeded, the record no longer exists, or the write
+        failed and `commit_failed` is set.
         """
         store = self.store
         self.commit_failed = False
@@ -549,17 +550,21 @@ class Dialog:
         self.stamp = stamp
         return True
 
-    def _lacks_answer(self) -> bool:
-        """Return True if this handle's callee leg is unanswered here, but may not be on a peer."""
+    def _may_have_missed_2xx(self) -> bool:
+        """Return True if no 2xx is recorded for this leg, but a peer node may have seen one."""
         leg = self.callee_leg_offset
         if leg < 0 or get_u64(self.encoded_record, leg + LEG_ANSWERED):
             return False
         return self.store.rules.replicated or self.stamp == UNREPLICATED
 
-    def _inference_flags(self, reason: int) -> int:
-        """Return the flags for an end that no party has caused, or 0 for one that a party has."""
-        if reason == FAILED:
-            source = (self.pending_extensions or {}).get(b"refuser", NOTHING)
+    def _inferred_end_flags(self, reason: int) -> int:
+        """Return the record flags that mark a call's end as inferred from a timeout.
+
+        The result is 0 if the end was not inferred, for example because a party sent BYE or a
+        failure response.
+        """
+        if reason == REASON_FAILED:
+            source = (self.pending_extensions or {}).get(b"refuser", EMPTY_BYTES)
             rang_ms = self.store.wall_ms - get_u64(self.encoded_record, AT_CREATED)
             if not source or source.startswith(REMOTE_SOURCES) or rang_ms < MIN_TIMEOUT_MS:
                 return 0
@@ -568,13 +573,21 @@ class Dialog:
         return END_INFERENCE_FLAGS if self.store.peer_state() == PEERS_CUT_OFF else END_INFERRED
 
     def _with_clock_step(self, draft: bytearray) -> bytearray:
-        """Store the clock step beside each time that `draft` sets, unless it brings its own."""
+        """Return the record `draft` with the current system clock adjustment (clock_steps.py)
+        added.
+
+        The adjustment is stored beside a changed answer or end time, unless `draft` already has a
+        new one for that time.
+        """
         before = self.encoded_record
         for at in (AT_ANSWERED, AT_ENDED):
             if get_u64(draft, at) != get_u64(before, at):
-                payload, name = frozen_copy(draft), END_STEP if at == AT_ENDED else ANSWER_STEP
+                payload, name = (
+                    frozen_copy(draft),
+                    END_STEP_FIELD if at == AT_ENDED else ANSWER_STEP_FIELD,
+                )
                 if read_extension(payload, name) == read_extension(before, name):
-                    step = encode_step(self.store.clock_step_ms())
+                    step = encode_clock_step(self.store.clock_step_ms())
                     draft = mutable_copy(copy_with_extension(payload, name, step))
         return draft
 

@@ -7,8 +7,8 @@ from proxy.shm.packed cimport get_u16, get_u32, get_u64
 
 cdef int AT_ANSWERED, AT_CREATED, AT_END_CODE, AT_ENDED, AT_FLAGS, FROM_URI, SOURCE, TO_URI
 cdef unsigned int ANONYMOUS_FROM, AUTHENTICATED_FROM, SUCCESS
-cdef bytes ANSWER_STEP, END_STEP, NOTHING
-cdef int CALL, COLON, QUESTION_MARK, SEMICOLON
+cdef bytes ANSWER_STEP_FIELD, END_STEP_FIELD, EMPTY_BYTES
+cdef int CALL_EVENT_KIND, COLON, QUESTION_MARK, SEMICOLON
 cdef Py_ssize_t MAX_EVENT_TEXT_BYTES, MAX_STEP_MS
 
 @cython.locals(p="const unsigned char *", k="const unsigned char *", is_answered=bint,
@@ -22,6 +22,6 @@ cpdef bytes read_caller_account(bytes payload)
 @cython.locals(p="const unsigned char *", at=Py_ssize_t)
 cpdef bytes user_at_host(bytes uri)
 cdef Py_ssize_t _index_of(const unsigned char *p, Py_ssize_t at, Py_ssize_t end, int byte) noexcept
-cdef Py_ssize_t _address_at(const unsigned char *p, Py_ssize_t end) noexcept
+cdef Py_ssize_t _user_host_start(const unsigned char *p, Py_ssize_t end) noexcept
 @cython.locals(stop=Py_ssize_t, port=Py_ssize_t)
-cdef Py_ssize_t _end_of_address(const unsigned char *p, Py_ssize_t at, Py_ssize_t end) noexcept
+cdef Py_ssize_t _user_host_end(const unsigned char *p, Py_ssize_t at, Py_ssize_t end) noexcept

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.clock_steps import ANSWER_STEP, END_STEP, decode_step
+from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, END_STEP_FIELD, decode_clock_step
 from proxy.dialog.decoded import DialogRecord, encode
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
@@ -26,12 +26,12 @@ from proxy.shm.history_codec import encode_event
 if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64
 
-CALL = int(EventKind.CALL)
+CALL_EVENT_KIND = int(EventKind.CALL)
 MAX_EVENT_TEXT_BYTES = MAX_TEXT_BYTES
 SUCCESS = 200
 # extension field of a failed call: the Reason and Warning headers of the response
 FAILURE_DETAILS = b"details"
-NOTHING = b""
+EMPTY_BYTES = b""
 COLON = ord(":")
 SEMICOLON = ord(";")
 QUESTION_MARK = ord("?")
@@ -48,20 +48,22 @@ def encode_call_event(key: bytes, payload: bytes, node: int) -> bytes:
         user_at_host(read_dialog_string(payload, TO_URI)),
         read_dialog_string(payload, SOURCE),
         k[: _index_of(k, 0, len(key), 0)],
-        NOTHING if is_answered else read_extension(payload, b"refuser"),
-        NOTHING if is_answered else read_extension(payload, b"phrase"),
+        EMPTY_BYTES if is_answered else read_extension(payload, b"refuser"),
+        EMPTY_BYTES if is_answered else read_extension(payload, b"phrase"),
         read_extension(payload, b"gateways"),
         read_extension(payload, b"number"),
-        NOTHING if is_anonymous else account,
+        EMPTY_BYTES if is_anonymous else account,
         read_extension(payload, b"transferred_by"),
-        NOTHING if is_answered else read_extension(payload, FAILURE_DETAILS),
+        EMPTY_BYTES if is_answered else read_extension(payload, FAILURE_DETAILS),
     )
-    talked = steady_time(payload, AT_ENDED, END_STEP) - steady_time(
-        payload, AT_ANSWERED, ANSWER_STEP
+    talked = steady_time(payload, AT_ENDED, END_STEP_FIELD) - steady_time(
+        payload, AT_ANSWERED, ANSWER_STEP_FIELD
     )
     duration_ms = talked if is_answered and talked > 0 else 0
     code = SUCCESS if is_answered else get_u16(p, AT_END_CODE)
-    return encode_event(CALL, get_u64(p, AT_CREATED), texts, code, duration_ms, 1, 0, node)
+    return encode_event(
+        CALL_EVENT_KIND, get_u64(p, AT_CREATED), texts, code, duration_ms, 1, 0, node
+    )
 
 
 def call_history_event(record: DialogRecord) -> HistoryEvent:
@@ -70,11 +72,14 @@ def call_history_event(record: DialogRecord) -> HistoryEvent:
 
 
 def steady_time(payload: bytes, at: int, step_name: bytes) -> int:
-    """Return the time at offset `at` of a record by the steady clock (clock_steps.py)."""
+    """Return the timestamp at offset `at` of a dialog record, minus any system clock adjustment.
+
+    `step_name` is the extension field that stores the adjustment (clock_steps.py).
+    """
     step, wall_ms = read_extension(payload, step_name), get_u64(payload, at)
     if len(step) < 8:
         return wall_ms
-    step_ms = get_u64(step, 0) if cython.compiled else decode_step(step)  # signed in C
+    step_ms = get_u64(step, 0) if cython.compiled else decode_clock_step(step)  # signed in C
     return wall_ms - step_ms if -MAX_STEP_MS < step_ms < MAX_STEP_MS else wall_ms
 
 
@@ -87,7 +92,7 @@ def read_caller_account(payload: bytes) -> bytes:
 
 
 def caller_account(record: DialogRecord) -> bytes:
-    """Return what `read_caller_account` returns, for a decoded record."""
+    """Return the caller's authenticated user@domain from a decoded record, or empty bytes."""
     if record.caller_account or not record.flags & AUTHENTICATED_FROM:
         return record.caller_account
     return user_at_host(record.from_uri)
@@ -96,8 +101,8 @@ def caller_account(record: DialogRecord) -> bytes:
 def user_at_host(uri: bytes) -> bytes:
     """Return the user@host part of a URI."""
     p = uri
-    at = _address_at(p, len(uri))
-    return p[at : min(_end_of_address(p, at, len(uri)), at + MAX_EVENT_TEXT_BYTES)]
+    at = _user_host_start(p, len(uri))
+    return p[at : min(_user_host_end(p, at, len(uri)), at + MAX_EVENT_TEXT_BYTES)]
 
 
 def _index_of(p: bytes, at: int, end: int, byte: int) -> int:
@@ -107,13 +112,13 @@ def _index_of(p: bytes, at: int, end: int, byte: int) -> int:
     return at
 
 
-def _address_at(p: bytes, end: int) -> int:
+def _user_host_start(p: bytes, end: int) -> int:
     """Return the offset at which user@host starts in a URI."""
     at = _index_of(p, 0, end, COLON)
     return at + 1 if at < end else 0
 
 
-def _end_of_address(p: bytes, at: int, end: int) -> int:
+def _user_host_end(p: bytes, at: int, end: int) -> int:
     """Return the offset at which user@host ends, before any port, parameters or headers."""
     stop = at
     while stop < end and p[stop] != SEMICOLON and p[stop] != QUESTION_MARK:

@@ -4,10 +4,10 @@ from proxy.shm.packed cimport frozen_copy, get_u16, get_u32, put_u16, put_u32, z
 from proxy.sip.draft cimport put_bytes
 from proxy.sip.grammar cimport slice_equals
 
-cdef int AT_LEGS, AT_LENGTH, AT_LENGTHS, EXTENSIONS, HEADER_BYTES, LEG_AT_STRINGS, LEG_BYTES
+cdef int AT_LEGS, AT_LENGTH, AT_LENGTHS, EXTENSIONS, HEADER_BYTES, LEG_STRINGS_OFFSET, LEG_BYTES
 cdef int AT_PROFILES, PROFILES
 cdef Py_ssize_t PAIR_OVERHEAD, MAX_NAME_BYTES, MAX_LIST_BYTES
-cdef bytes NOTHING
+cdef bytes EMPTY_BYTES
 
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t)
 cpdef bytes read_extension(bytes payload, bytes name)
@@ -25,7 +25,7 @@ cpdef bytearray mutable_copy_with_profile(bytes payload, bytes name, bytes value
 cpdef list list_profile_keys(bytes payload)
 @cython.locals(p="const unsigned char *", q="unsigned char *", draft=bytearray, new_end=Py_ssize_t,
                growth=Py_ssize_t, size=Py_ssize_t, length=Py_ssize_t, leg=Py_ssize_t)
-cdef bytearray _splice(
+cdef bytearray _splice_pair(
     bytes payload, int field, Py_ssize_t at, Py_ssize_t old_end, bytes name, bytes value,
     bint is_set
 )

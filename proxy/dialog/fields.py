@@ -15,8 +15,8 @@ from proxy.dialog.layout import (
     AT_PROFILES,
     EXTENSIONS,
     HEADER_BYTES,
-    LEG_AT_STRINGS,
     LEG_BYTES,
+    LEG_STRINGS_OFFSET,
     PROFILES,
 )
 from proxy.errors import CorruptRecord
@@ -26,7 +26,7 @@ if not cython.compiled:
     from proxy.sip.draft import put_bytes
     from proxy.sip.grammar import slice_equals
 
-NOTHING = b""
+EMPTY_BYTES = b""
 PAIR_OVERHEAD = 3  # the lengths of the name and of the value
 MAX_NAME_BYTES = 0xFF
 MAX_LIST_BYTES = 0xFFFF
@@ -39,7 +39,7 @@ def read_extension(payload: bytes, name: bytes) -> bytes:
     end = _list_end(payload, start)
     at = find_pair(p, start, end, name)
     if at == end:
-        return NOTHING
+        return EMPTY_BYTES
     at += p[at] + PAIR_OVERHEAD
     return p[at : at + get_u16(p, at - 2)]
 
@@ -57,7 +57,7 @@ def copy_with_extension(payload: bytes, name: bytes, value: bytes) -> bytes:
     old_value_at = at if at == end else at + p[at] + PAIR_OVERHEAD
     if slice_equals(p, old_value_at, old_end, value):
         return payload
-    return frozen_copy(_splice(payload, EXTENSIONS, at, old_end, name, value, len(value) > 0))
+    return frozen_copy(_splice_pair(payload, EXTENSIONS, at, old_end, name, value, len(value) > 0))
 
 
 def copy_with_extensions(payload: bytes, values: dict[bytes, bytes]) -> bytes:
@@ -84,7 +84,7 @@ def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
 def mutable_copy_with_profile(payload: bytes, name: bytes, value: bytes) -> bytearray:
     """Return a mutable copy of a record with one more dialog profile."""
     end = string_offset(payload, PROFILES + 1)
-    draft = _splice(payload, PROFILES, end, end, name, value, True)
+    draft = _splice_pair(payload, PROFILES, end, end, name, value, True)
     draft[AT_PROFILES] += 1
     return draft
 
@@ -106,10 +106,14 @@ def list_profile_keys(payload: bytes) -> list[bytes]:
     return keys
 
 
-def _splice(
+def _splice_pair(
     payload: bytes, field: int, at: int, old_end: int, name: bytes, value: bytes, is_set: bool
 ) -> bytearray:
-    """Return a record in which `payload[at:old_end]` of the list `field` is a pair, or nothing."""
+    """Return a copy of a dialog record with one name-value pair replaced, inserted or removed.
+
+    `payload[at:old_end]`, within the list `field`, is replaced by `name` and `value` if `is_set`,
+    and removed otherwise.
+    """
     p = payload
     new_end = at + PAIR_OVERHEAD + len(name) + len(value) if is_set else at
     growth = new_end - old_end
@@ -130,7 +134,7 @@ def _splice(
     put_u32(q, AT_LENGTH, size + growth)
     leg = HEADER_BYTES
     while leg < HEADER_BYTES + p[AT_LEGS] * LEG_BYTES:
-        put_u32(q, leg + LEG_AT_STRINGS, get_u32(p, leg + LEG_AT_STRINGS) + growth)
+        put_u32(q, leg + LEG_STRINGS_OFFSET, get_u32(p, leg + LEG_STRINGS_OFFSET) + growth)
         leg += LEG_BYTES
     return draft
 

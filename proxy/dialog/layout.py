@@ -63,15 +63,15 @@ AT_ANSWERED: Final = 40
 AT_ENDED: Final = 48
 AT_TIMEOUT: Final = 56
 AT_LIFETIME: Final = 60
-AT_DUE: Final = 64
+AT_NEXT_CHECK: Final = 64
 AT_FLAGS: Final = 68
 AT_USER_FLAGS: Final = 72
 AT_INVITE_CSEQ: Final = 76
 AT_END_REASON: Final = 80
 AT_END_CODE: Final = 82
-AT_OWNER: Final = 84
+AT_OWNER_NODE: Final = 84
 AT_LENGTHS: Final = 88
-AT_BRANCH: Final = 116
+AT_BRANCH_HASH: Final = 116
 
 FROM_URI: Final = 0
 TO_URI: Final = 1
@@ -95,14 +95,14 @@ LEG_END_CODE: Final = 2
 LEG_END_REASON: Final = 4
 LEG_CSEQ: Final = 8
 LEG_CALLER_CSEQ: Final = 12
-LEG_GENERATED: Final = 16
-LEG_CALLER_GENERATED: Final = 20
+LEG_GENERATED_CSEQ: Final = 16
+LEG_CALLER_GENERATED_CSEQ: Final = 20
 LEG_ANSWERED: Final = 24
 LEG_ENDED: Final = 32
-LEG_AT_STRINGS: Final = 40
+LEG_STRINGS_OFFSET: Final = 40
 LEG_LENGTHS: Final = 44
-LEG_SHIFT_BASE: Final = 60
-LEG_PREV_SHIFT: Final = 64
+LEG_CSEQ_SHIFT_BASE: Final = 60
+LEG_PREV_CSEQ_SHIFT: Final = 64
 LEG_CALLER_SHIFT_BASE: Final = 68
 LEG_CALLER_PREV_SHIFT: Final = 72
 
@@ -122,16 +122,16 @@ PING_CALLER: Final = 2
 PING_CALLEE: Final = 4
 REINVITE_PING_CALLER: Final = 8
 REINVITE_PING_CALLEE: Final = 16
-END_ON_RACE: Final = 32
+END_ON_CANCEL_RACE: Final = 32
 FLAGS_BY_LETTER: Final = {
     "B": BYE_ON_TIMEOUT,
     "P": PING_CALLER,
     "p": PING_CALLEE,
     "R": REINVITE_PING_CALLER,
     "r": REINVITE_PING_CALLEE,
-    "E": END_ON_RACE,
+    "E": END_ON_CANCEL_RACE,
 }
-RACE: Final = 512  # a CANCEL and a 2xx crossed
+CANCEL_RACE: Final = 512  # a CANCEL and a 2xx crossed
 CANCELLED: Final = 1024
 END_REQUESTED: Final = 2048  # termination was requested, with the stored end reason
 BYES_PENDING: Final = 4096  # this server ended the call, and one of its BYEs may still be pending
@@ -143,13 +143,13 @@ ANONYMOUS_FROM: Final = 1 << 18  # From is anonymous
 HAS_BRIDGE_STATE: Final = 1 << 19  # the record has bridge, transfer or parking state
 HAS_SESSION_TIMER: Final = 1 << 20  # a leg has a session timer with this server
 STORE_CALLER_SDP: Final = 1 << 21  # the caller's SDP is stored, starting with the INVITE
-CALLER_CERTIFIED: Final = 1 << 22  # the caller is a gateway, known by its TLS certificate
+CALLER_TLS_VERIFIED: Final = 1 << 22  # the caller is a gateway, known by its TLS certificate
 ANSWER_INFERRED: Final = 1 << 23  # no 2xx or ACK was seen; the answer has the time of the BYE
 END_INFERRED: Final = 1 << 24  # a timeout ended the call, and no party has confirmed that
-ENDED_CUT_OFF: Final = 1 << 25  # that node received nothing from peers or user agents then
+ENDED_WHILE_ISOLATED: Final = 1 << 25  # that node received nothing from peers or user agents then
 RESTARTED: Final = 1 << 26  # the INVITE had failed, and its retransmission was routed again
 OBSERVATION: Final = 1 << 27  # not a call, but a message of one (observations.py)
-END_INFERENCE_FLAGS: Final = END_INFERRED | ENDED_CUT_OFF
+END_INFERENCE_FLAGS: Final = END_INFERRED | ENDED_WHILE_ISOLATED
 CLEANUP_PENDING: Final = BYES_PENDING | MEDIA  # cleanup that an ended call must wait for
 
 # Leg flags.
@@ -163,8 +163,8 @@ LEG_WITHOUT_2XX: Final = 128  # an ACK or BYE has shown the answer, but no 2xx i
 
 # A record's weight in the table's gauge: early dialogs in the low half, active ones in the high
 # half.
-UNITS_EARLY: Final = 1
-UNITS_ACTIVE: Final = 1 << 16
+GAUGE_WEIGHT_EARLY: Final = 1
+GAUGE_WEIGHT_ACTIVE: Final = 1 << 16
 
 NEVER: Final = 0xFFFF_FFFF  # as a deadline: no check is needed
 

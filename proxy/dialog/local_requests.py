@@ -18,7 +18,7 @@ from proxy.sip.uri import parse_uri
 
 MAX_FORWARDS = 70
 # Extra headers of a generated request must be complete header lines.
-HEADER_LINES = re.compile(rb"(?:[A-Za-z0-9.!%*_+`'~-]+:[^\r\n\0]*\r\n)+")
+HEADER_LINES_PATTERN = re.compile(rb"(?:[A-Za-z0-9.!%*_+`'~-]+:[^\r\n\0]*\r\n)+")
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,22 +43,22 @@ class RequestContent:
 NO_CONTENT = RequestContent()
 
 
-def routing_to_party(side: Leg) -> DialogRouting:
+def routing_to_party(party: Leg) -> DialogRouting:
     """Return the routing to one party; raise `BadMessage` if its remote target is unknown.
 
     A party behind a NAT is sent to its real address instead of the private one in Contact.
     """
-    if not side.contact:
+    if not party.contact:
         raise BadMessage("the remote target of the dialog is not known")
-    routes = tuple(split_commas(side.route_set)) if side.route_set else ()
+    routes = tuple(split_commas(party.route_set)) if party.route_set else ()
     if not routes:
-        next_hop = b"sip:" + side.real_address if side.real_address else side.contact
-        return DialogRouting(side.contact, (), next_hop, side.socket)
+        next_hop = b"sip:" + party.real_address if party.real_address else party.contact
+        return DialogRouting(party.contact, (), next_hop, party.socket)
     first = parse_name_addr(routes[0]).uri
     if parse_uri(first).lr:
-        return DialogRouting(side.contact, routes, first, side.socket)
+        return DialogRouting(party.contact, routes, first, party.socket)
     # A strict router goes into the Request-URI, and the remote target last into Route.
-    return DialogRouting(first, (*routes[1:], b"<" + side.contact + b">"), first, side.socket)
+    return DialogRouting(first, (*routes[1:], b"<" + party.contact + b">"), first, party.socket)
 
 
 def build_in_dialog_request(
@@ -67,7 +67,7 @@ def build_in_dialog_request(
     to_caller: bool,
     method: str,
     cseq: int,
-    way: DialogRouting,
+    routing: DialogRouting,
     via: bytes,
     content: RequestContent = NO_CONTENT,
 ) -> bytes:
@@ -84,10 +84,10 @@ def build_in_dialog_request(
         sender = _name_addr_line(record.mangled_from_uri or record.from_uri, record.caller.tag)
         receiver = _name_addr_line(record.mangled_to_uri or record.to_uri, callee.tag)
     lines = [
-        b"%b %b SIP/2.0\r\n" % (name, way.request_uri),
+        b"%b %b SIP/2.0\r\n" % (name, routing.request_uri),
         via,
         b"Max-Forwards: %d\r\n" % MAX_FORWARDS,
-        b"Route: " + b", ".join(way.routes) + b"\r\n" if way.routes else b"",
+        b"Route: " + b", ".join(routing.routes) + b"\r\n" if routing.routes else b"",
         b"From: " + sender,
         b"To: " + receiver,
         b"Call-ID: " + call_id + b"\r\n",

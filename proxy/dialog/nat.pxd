@@ -13,6 +13,6 @@ cpdef bytes real_address_for_contact(bytes contact, bytes known_private_uri, Add
 @cython.locals(value=bytes, port=int)
 cpdef bytes caller_real_address(Message request, Address source)
 @cython.locals(via=Via, port=int, elsewhere=bint, told=bytes)
-cpdef bytes sender_real_address(bytes contact, Message request, Address seen)
+cpdef bytes sender_real_address(bytes contact, Message request, Address source)
 @cython.locals(first=bytes, rest=bytes, second=bytes)
 cpdef bint is_private_address(bytes host) except -1

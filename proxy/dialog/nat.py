@@ -65,27 +65,27 @@ def caller_real_address(request: Message, source: Address) -> bytes:
     return sender_real_address(contact_uri(value), request, source)
 
 
-def sender_real_address(contact: bytes, request: Message, seen: Address) -> bytes:
+def sender_real_address(contact: bytes, request: Message, source: Address) -> bytes:
     """Return the real address of a request's direct sender, using its Via to detect NAT.
 
     Return empty bytes if `contact` is usable or the request came through another proxy.
     """
     if request.via_count > 1:
         return b""
-    if seen.flow:
-        return real_address_for_contact(contact, b"", seen)
+    if source.flow:
+        return real_address_for_contact(contact, b"", source)
     port = request.sent_by_port() or SIP_PORT
-    elsewhere = request.wants_rport() and port != seen.port
+    elsewhere = request.wants_rport() and port != source.port
     told = request.data[request.via_at[2] : request.via_at[3]]
-    if not elsewhere and told != seen.host:
+    if not elsewhere and told != source.host:
         elsewhere = True
         if b":" in told:  # an IPv6 reference, whose spelling the parser normalises
             via = request.via
-            elsewhere = via.host != seen.host
+            elsewhere = via.host != source.host
     if not elsewhere:
-        return real_address_for_contact(contact, b"", seen)
+        return real_address_for_contact(contact, b"", source)
     told += b":%d" % port if port != SIP_PORT else b""
-    return real_address_for_contact(contact, b"sip:" + told, seen)
+    return real_address_for_contact(contact, b"sip:" + told, source)
 
 
 def is_private_address(host: bytes) -> bool:

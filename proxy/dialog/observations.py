@@ -21,13 +21,19 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from proxy.dialog import layout as at
-from proxy.dialog.clock_steps import ANSWER_STEP, END_STEP, decode_step, encode_step, read_step
+from proxy.dialog.clock_steps import (
+    ANSWER_STEP_FIELD,
+    END_STEP_FIELD,
+    decode_clock_step,
+    encode_clock_step,
+    read_clock_step,
+)
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.ended_call import steady_time
 from proxy.dialog.fields import copy_with_extension
 from proxy.dialog.outcome import is_outcome_inferred
-from proxy.dialog.peer_sync import PeerSyncMarks
+from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.record import (
     copy_with_added_leg,
     dialog_key,
@@ -49,14 +55,18 @@ from proxy.limits.bounds import MAX_DIALOG_LEGS
 from proxy.shm.cluster_page import PEERS_IN_SYNC
 from proxy.shm.words import get_u32, get_u64, put_u16, put_u32, put_u64
 
-RETRY_MS: Final = 30_000
+OBSERVATION_RETRY_MS: Final = 30_000
 MAX_TABLE_SHARE: Final = 0.9  # of the dialog table; the rest is left for calls
 REQUEST_TERMINATED: Final = 487
-_KEY_MARK: Final = b"\0!"
+_OBSERVATION_KEY_SEPARATOR: Final = b"\0!"
 
 
 class Observation(NamedTuple):
-    """An ACK, the response to a BYE, or the failure response to an INVITE."""
+    """A SIP message which proves that a call was answered or has ended.
+
+    It is an ACK, the response to a BYE, or the failure response to an INVITE. It is kept until it
+    can be applied to the call's record, which may be on another node.
+    """
 
     event: int  # `DialogEvent.ACK`, `BYE` or `FAILURE`
     call_id: bytes
@@ -74,151 +84,177 @@ class Observation(NamedTuple):
     def key(self) -> bytes:
         """The key under which the observation is stored."""
         name = b"%d %d %b %b" % (self.event, self.from_caller, self.did, self.callee_tag)
-        return dialog_key(self.call_id, self.caller_tag) + _KEY_MARK + name
+        return dialog_key(self.call_id, self.caller_tag) + _OBSERVATION_KEY_SEPARATOR + name
 
 
 def is_observation(payload: bytes) -> bool:
-    """Return True if a record of the dialog table is a stored observation."""
+    """Return True if a dialog table entry holds a stored SIP event (`Observation`), not a call."""
     return get_u32(payload, at.AT_FLAGS) & at.OBSERVATION != 0
 
 
 def read_observation(key: bytes, payload: bytes) -> Observation | None:
     """Decode a stored observation; return None if it is not one that this version knows."""
-    record, (call, _, name) = decode(key, payload), key.partition(_KEY_MARK)
+    record, (call, _, name) = decode(key, payload), key.partition(_OBSERVATION_KEY_SEPARATOR)
     try:
         call_id, caller_tag = call.split(b"\0")
         event, from_caller, did, callee_tag = name.split(b" ", 3)
         parties = call_id, caller_tag, callee_tag, from_caller == b"1", did
-        time = record.created_ms, decode_step(payload[at.AT_TIMEOUT :])
+        time = record.created_ms, decode_clock_step(payload[at.AT_TIMEOUT :])
         details = record.invite_cseq, record.end_code, record.invite_branch_hash
         return Observation(DialogEvent(int(event)), *parties, *time, *details)
     except ValueError:
         return None
 
 
-def on_unplaced_message(dialog: Dialog, event: int, cseq: int, status: int) -> bool:
+def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) -> bool:
     """Handle an ACK or BYE that matches no answered leg; return True if it has ended a call."""
     store = dialog.store
     call_id, caller_tag = dialog.key.split(b"\0")[:2]
     callee_tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, at.LEG_TAG)
     parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
     time = dialog.request_received_ms or store.wall_ms, store.clock_step_ms()
-    ended = apply_or_keep(store, Observation(event, *parties, *time, cseq, status))
+    ended = apply_or_defer_observation(store, Observation(event, *parties, *time, cseq, status))
     return ended is not None
 
 
-def apply_or_keep(store: DialogStore, seen: Observation) -> Dialog | None:
-    """Apply an observation, or else keep it for later. Return the call if this has ended it."""
-    is_settled, ended = apply_observation(store, seen)
-    if is_settled or (store.peer_state() != PEERS_IN_SYNC and _store(store, seen)):
+def apply_or_defer_observation(store: DialogStore, observation: Observation) -> Dialog | None:
+    """Apply an observed ACK, BYE or failure to its call's record, or keep it for a later attempt.
+
+    Return the call's dialog if this has ended the call.
+    """
+    is_settled, ended = apply_observation(store, observation)
+    if is_settled or (
+        store.peer_state() != PEERS_IN_SYNC and _store_observation(store, observation)
+    ):
         return ended
-    if 0 <= store.wall_ms - seen.time_ms < RETRY_MS:
-        store.retry_until_replicated(partial(apply_or_keep, store, seen))
+    if 0 <= store.wall_ms - observation.time_ms < OBSERVATION_RETRY_MS:
+        store.retry_until_replicated(partial(apply_or_defer_observation, store, observation))
     return ended
 
 
-def apply_observation(store: DialogStore, seen: Observation) -> tuple[bool, Dialog | None]:
-    """Apply an observation to the record of its call, if this node has one.
+def apply_observation(store: DialogStore, observation: Observation) -> tuple[bool, Dialog | None]:
+    """Apply an observed ACK, BYE or failure to its call's record, if this node has that record.
 
-    Return whether it is no longer needed, and the call if this has ended it.
+    Return a pair: whether the observation can be discarded, and the call's dialog if this has ended
+    the call.
     """
-    found = _find_call(store, seen)
+    found = _find_call(store, observation)
     if found is None:
         return False, None
-    dialog, seen = found
+    dialog, observation = found
     was_live = dialog.is_live
-    dialog.edit_encoded(partial(_record_after, store, seen))
-    is_settled = not dialog.commit_failed and _is_settled(dialog.encoded_record, seen)
+    dialog.edit_encoded(partial(_record_after_observation, store, observation))
+    is_settled = not dialog.commit_failed and _is_finally_applied(
+        dialog.encoded_record, observation
+    )
     return is_settled, dialog if was_live and not dialog.is_live else None
 
 
-def _store(store: DialogStore, seen: Observation) -> bool:
+def _store_observation(store: DialogStore, observation: Observation) -> bool:
     """Write an observation to the dialog table; return False if it cannot be stored now."""
     table = store.table
-    if not is_valid_dialog_key(seen.key) or table.count >= MAX_TABLE_SHARE * table.capacity:
+    if not is_valid_dialog_key(observation.key) or table.count >= MAX_TABLE_SHARE * table.capacity:
         return False
     record = DialogRecord(
-        seen.key,
+        observation.key,
         node=store.rules.node,
         state=DialogState.DELETED,
-        created_ms=seen.time_ms,
+        created_ms=observation.time_ms,
         next_check_at=at.NEVER,
         flags=at.CDR_STARTED | at.CDR_WRITTEN | at.OBSERVATION,
-        invite_cseq=seen.cseq,
-        invite_branch_hash=seen.branch_hash,
-        end_code=seen.status,
+        invite_cseq=observation.cseq,
+        invite_branch_hash=observation.branch_hash,
+        end_code=observation.status,
     )
     draft = bytearray(encode(record))
-    draft[at.AT_TIMEOUT : at.AT_DUE] = encode_step(seen.clock_step_ms)
+    draft[at.AT_TIMEOUT : at.AT_NEXT_CHECK] = encode_clock_step(observation.clock_step_ms)
     with suppress(ShmError):
         # It is due at once. If the key exists, the first of several retransmissions is kept.
-        table.commit(seen.key, 0, store.with_new_version(draft, 0), 0, 0)
-        if seen.event != DialogEvent.BYE:
-            PeerSyncMarks(table).on_foreign_setup(store.wall_ms)
+        table.commit(observation.key, 0, store.with_new_version(draft, 0), 0, 0)
+        if observation.event != DialogEvent.BYE:
+            PeerSyncTimes(table).on_foreign_setup(store.wall_ms)
         return True
     return False
 
 
-def _find_call(store: DialogStore, seen: Observation) -> tuple[Dialog, Observation] | None:
-    """Return an observation's call, and the observation with its tags in that call's order."""
-    key = dialog_key(seen.call_id, seen.caller_tag)
-    candidates = [(key + b"\0" + seen.did, seen)] if seen.did else []
-    candidates.append((key, seen))
-    if seen.event == DialogEvent.BYE and not seen.did:
-        swapped = seen._replace(
-            caller_tag=seen.callee_tag, callee_tag=seen.caller_tag, from_caller=not seen.from_caller
+def _find_call(store: DialogStore, observation: Observation) -> tuple[Dialog, Observation] | None:
+    """Find the call that an observed message belongs to.
+
+    Return the call and the observation, whose caller and callee tags are swapped if necessary to
+    match the call.
+    """
+    key = dialog_key(observation.call_id, observation.caller_tag)
+    candidates = [(key + b"\0" + observation.did, observation)] if observation.did else []
+    candidates.append((key, observation))
+    if observation.event == DialogEvent.BYE and not observation.did:
+        swapped = observation._replace(
+            caller_tag=observation.callee_tag,
+            callee_tag=observation.caller_tag,
+            from_caller=not observation.from_caller,
         )
-        candidates.append((dialog_key(seen.call_id, seen.callee_tag), swapped))
+        candidates.append((dialog_key(observation.call_id, observation.callee_tag), swapped))
     for key, each in candidates:
         payload, stamp = store.read_record(key)
-        if payload is not None and _belongs_to(each, payload):
+        if payload is not None and _is_about_call(each, payload):
             return make_dialog(store, key, payload, stamp), each
     return None
 
 
-def _belongs_to(seen: Observation, payload: bytes) -> bool:
-    """Return True if an observation is about the call in a record with its Call-ID and tag."""
-    if seen.event == DialogEvent.FAILURE:
-        invite = get_u32(payload, at.AT_INVITE_CSEQ), get_u32(payload, at.AT_BRANCH)
-        return invite == (seen.cseq, seen.branch_hash)
-    if not seen.did or seen.did == format_dialog_id(payload):
+def _is_about_call(observation: Observation, payload: bytes) -> bool:
+    """Return True if an observed message belongs to the call in the dialog record `payload`.
+
+    The Call-ID and tag are already known to match.
+    """
+    if observation.event == DialogEvent.FAILURE:
+        invite = get_u32(payload, at.AT_INVITE_CSEQ), get_u32(payload, at.AT_BRANCH_HASH)
+        return invite == (observation.cseq, observation.branch_hash)
+    if not observation.did or observation.did == format_dialog_id(payload):
         return True
     # If two nodes have forwarded the INVITE, the parties may use the ID of the other record.
-    leg = find_leg_offset(payload, seen.callee_tag)
+    leg = find_leg_offset(payload, observation.callee_tag)
     return leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED) > 0
 
 
-def _is_settled(payload: bytes, seen: Observation) -> bool:
-    """Return True if a record reflects an observation, and no better record can replace it."""
-    if seen.event == DialogEvent.FAILURE:
+def _is_finally_applied(payload: bytes, observation: Observation) -> bool:
+    """Return True if a dialog record already accounts for an observed message, for good.
+
+    That requires that no peer's copy of the record can still replace it.
+    """
+    if observation.event == DialogEvent.FAILURE:
         return payload[at.AT_STATE] > DialogState.EARLY
-    flags, leg = get_u32(payload, at.AT_FLAGS), find_leg_offset(payload, seen.callee_tag)
+    flags, leg = get_u32(payload, at.AT_FLAGS), find_leg_offset(payload, observation.callee_tag)
     if flags & at.CDR_STARTED:
         return get_u64(payload, at.AT_ANSWERED) > 0 and not is_outcome_inferred(payload)
     is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED) > 0
     return is_answered and not flags & at.ANSWER_INFERRED
 
 
-def _record_after(store: DialogStore, seen: Observation, payload: bytes) -> bytes | None:
+def _record_after_observation(
+    store: DialogStore, observation: Observation, payload: bytes
+) -> bytes | None:
     """Return a record with an observation applied, or None if nothing changes."""
     if get_u32(payload, at.AT_FLAGS) & at.CDR_STARTED:
         return None
-    if seen.event == DialogEvent.FAILURE:
-        draft = _record_after_failure(store, seen, payload)
+    if observation.event == DialogEvent.FAILURE:
+        draft = _record_after_failure(store, observation, payload)
     else:
-        draft = _record_after_request(store, seen, payload)
+        draft = _record_after_request(store, observation, payload)
     if draft is None:
         return None
     changed = bytes(draft)
-    for name, where in ((ANSWER_STEP, at.AT_ANSWERED), (END_STEP, at.AT_ENDED)):
-        is_stepped = seen.clock_step_ms or store.clock_step_ms() or read_step(payload, name)
-        if is_stepped and get_u64(changed, where) == seen.time_ms != get_u64(payload, where):
-            changed = copy_with_extension(changed, name, encode_step(seen.clock_step_ms))
+    for name, where in ((ANSWER_STEP_FIELD, at.AT_ANSWERED), (END_STEP_FIELD, at.AT_ENDED)):
+        is_stepped = (
+            observation.clock_step_ms or store.clock_step_ms() or read_clock_step(payload, name)
+        )
+        if is_stepped and get_u64(changed, where) == observation.time_ms != get_u64(payload, where):
+            changed = copy_with_extension(
+                changed, name, encode_clock_step(observation.clock_step_ms)
+            )
     return changed
 
 
 def _record_after_failure(
-    store: DialogStore, seen: Observation, payload: bytes
+    store: DialogStore, observation: Observation, payload: bytes
 ) -> bytearray | None:
     """Return an unanswered call's record, ended by the response that a peer has forwarded."""
     flags = get_u32(payload, at.AT_FLAGS)
@@ -228,27 +264,34 @@ def _record_after_failure(
     for name in (b"refuser", b"phrase"):
         payload = copy_with_extension(payload, name, b"")
     draft = bytearray(payload)
-    cancelled = seen.status == REQUEST_TERMINATED
-    put_u16(draft, at.AT_END_CODE, seen.status)
+    cancelled = observation.status == REQUEST_TERMINATED
+    put_u16(draft, at.AT_END_CODE, observation.status)
     put_u32(draft, at.AT_FLAGS, flags & ~at.END_INFERENCE_FLAGS)
     reason = EndReason.CANCELLED if cancelled else EndReason.FAILED
-    mark_dialog_ended(draft, store, reason, seen.time_ms, cancelled)
+    mark_dialog_ended(draft, store, reason, observation.time_ms, cancelled)
     return draft
 
 
 def _record_after_request(
-    store: DialogStore, seen: Observation, payload: bytes
+    store: DialogStore, observation: Observation, payload: bytes
 ) -> bytearray | None:
     """Return a record updated for an ACK or a BYE."""
-    is_ack, is_over = seen.event == DialogEvent.ACK, payload[at.AT_STATE] == DialogState.DELETED
-    leg = find_leg_offset(payload, seen.callee_tag)
+    is_ack, is_over = (
+        observation.event == DialogEvent.ACK,
+        payload[at.AT_STATE] == DialogState.DELETED,
+    )
+    leg = find_leg_offset(payload, observation.callee_tag)
     is_answered = leg >= 0 and get_u64(payload, leg + at.LEG_ANSWERED) > 0
-    if is_answered and is_ack and _is_before(seen, payload, leg + at.LEG_ANSWERED, ANSWER_STEP):
-        payload = _with_answer_time(payload, leg, seen.time_ms)
+    if (
+        is_answered
+        and is_ack
+        and _is_observed_before(observation, payload, leg + at.LEG_ANSWERED, ANSWER_STEP_FIELD)
+    ):
+        payload = _with_answer_time(payload, leg, observation.time_ms)
         return record_after_ack(payload, store, leg, False, False) or bytearray(payload)
     if is_answered and is_over:
-        return _with_observed_end(payload, leg, seen)
-    if is_over and not _can_revive(payload, seen):
+        return _with_observed_end(payload, leg, observation)
+    if is_over and not _proves_missed_answer(payload, observation):
         return None
     if leg < 0:
         if payload[at.AT_LEGS] >= MAX_DIALOG_LEGS:
@@ -256,46 +299,65 @@ def _record_after_request(
         leg = at.HEADER_BYTES + payload[at.AT_LEGS] * at.LEG_BYTES
         cseq, strings = get_u32(payload, at.AT_INVITE_CSEQ), (b"",) * 5
         payload = copy_with_added_leg(
-            payload, DialogState.EARLY, cseq, 0, seen.callee_tag, *strings
+            payload, DialogState.EARLY, cseq, 0, observation.callee_tag, *strings
         )
-    if not is_answered and (is_ack or not seen.from_caller):
-        payload = _with_missed_answer(store, seen, payload, leg)
+    if not is_answered and (is_ack or not observation.from_caller):
+        payload = _with_missed_answer(store, observation, payload, leg)
     if is_ack:
         return record_after_ack(payload, store, leg, not is_answered, False)
     return record_after_bye_response(
-        payload, store, leg, seen.from_caller, seen.cseq, seen.status, seen.time_ms, False
+        payload,
+        store,
+        leg,
+        observation.from_caller,
+        observation.cseq,
+        observation.status,
+        observation.time_ms,
+        False,
     )
 
 
-def _can_revive(payload: bytes, seen: Observation) -> bool:
-    """Return True if an ACK or BYE shows that an ended call has missed an answer."""
-    if seen.event == DialogEvent.BYE and seen.from_caller:
+def _proves_missed_answer(payload: bytes, observation: Observation) -> bool:
+    """Return True if an ACK or BYE proves that an ended call had an unrecorded 2xx."""
+    if observation.event == DialogEvent.BYE and observation.from_caller:
         return False  # it may have ended an early dialog
     if get_u64(payload, at.AT_ANSWERED):  # by voicemail, for example
-        return seen.event == DialogEvent.ACK and _is_before(
-            seen, payload, at.AT_ANSWERED, ANSWER_STEP
+        return observation.event == DialogEvent.ACK and _is_observed_before(
+            observation, payload, at.AT_ANSWERED, ANSWER_STEP_FIELD
         )
     return is_outcome_inferred(payload)
 
 
-def _with_missed_answer(store: DialogStore, seen: Observation, payload: bytes, leg: int) -> bytes:
-    """Return a record in which a leg is answered, even if this node has given that leg up."""
+def _with_missed_answer(
+    store: DialogStore, observation: Observation, payload: bytes, leg: int
+) -> bytes:
+    """Return a dialog record with a callee leg marked as answered, although its 2xx was not seen.
+
+    This applies even if this node has already ended that leg.
+    """
     draft, answered_ms = bytearray(payload), get_u64(payload, at.AT_ANSWERED)
     if payload[leg + at.LEG_STATE] == DialogState.DELETED:  # its BYE is applied again
         draft[leg + at.LEG_FLAGS] &= ~at.LEG_HAS_BYE
-    is_ack = seen.event == DialogEvent.ACK
-    if is_ack and seen.time_ms < answered_ms:
-        put_u64(draft, at.AT_ANSWERED, seen.time_ms)
-    return copy_with_implied_answer(bytes(draft), store, leg, seen.time_ms, not is_ack)
+    is_ack = observation.event == DialogEvent.ACK
+    if is_ack and observation.time_ms < answered_ms:
+        put_u64(draft, at.AT_ANSWERED, observation.time_ms)
+    return copy_with_implied_answer(bytes(draft), store, leg, observation.time_ms, not is_ack)
 
 
-def _is_before(seen: Observation, payload: bytes, where: int, step_name: bytes) -> bool:
-    """Return True if an observation is earlier than the time at offset `where` of a record."""
-    return seen.time_ms - seen.clock_step_ms < steady_time(payload, where, step_name)
+def _is_observed_before(
+    observation: Observation, payload: bytes, time_offset: int, step_name: bytes
+) -> bool:
+    """Return True if an observation is earlier than the time at `time_offset` of a record."""
+    return observation.time_ms - observation.clock_step_ms < steady_time(
+        payload, time_offset, step_name
+    )
 
 
 def _with_answer_time(payload: bytes, leg: int, time_ms: int) -> bytes:
-    """Replace an answer time, which a BYE or a retransmitted 2xx has set, by that of the ACK."""
+    """Return a dialog record with a leg's answer time corrected to the time of its ACK.
+
+    The old value was taken from a BYE or a retransmitted 2xx.
+    """
     draft = bytearray(payload)
     if get_u64(payload, at.AT_ANSWERED) == get_u64(payload, leg + at.LEG_ANSWERED):
         put_u64(draft, at.AT_ANSWERED, time_ms)
@@ -304,19 +366,22 @@ def _with_answer_time(payload: bytes, leg: int, time_ms: int) -> bytes:
     return bytes(draft)
 
 
-def _with_observed_end(payload: bytes, leg: int, seen: Observation) -> bytearray | None:
-    """Replace a call's end by an earlier BYE of its last leg; return None if this is none."""
+def _with_observed_end(payload: bytes, leg: int, observation: Observation) -> bytearray | None:
+    """Return a dialog record whose end is corrected to an earlier BYE that a node has observed.
+
+    The result is None unless the observation is such a BYE, on the call's last leg.
+    """
     flags = get_u32(payload, at.AT_FLAGS)
     is_last = get_u64(payload, leg + at.LEG_ENDED) == get_u64(payload, at.AT_ENDED)
-    if seen.event != DialogEvent.BYE or not (
-        is_last and _is_before(seen, payload, at.AT_ENDED, END_STEP)
+    if observation.event != DialogEvent.BYE or not (
+        is_last and _is_observed_before(observation, payload, at.AT_ENDED, END_STEP_FIELD)
     ):
         return None
-    reason = EndReason.DOWNSTREAM_BYE if seen.from_caller else EndReason.UPSTREAM_BYE
+    reason = EndReason.DOWNSTREAM_BYE if observation.from_caller else EndReason.UPSTREAM_BYE
     draft = bytearray(payload)
-    put_u64(draft, at.AT_ENDED, seen.time_ms)
+    put_u64(draft, at.AT_ENDED, observation.time_ms)
     put_u16(draft, at.AT_END_REASON, reason)
-    put_u64(draft, leg + at.LEG_ENDED, seen.time_ms)
+    put_u64(draft, leg + at.LEG_ENDED, observation.time_ms)
     put_u16(draft, leg + at.LEG_END_REASON, reason)
     put_u32(draft, at.AT_FLAGS, flags & ~at.END_INFERENCE_FLAGS)
     return draft

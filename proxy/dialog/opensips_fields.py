@@ -17,10 +17,16 @@ SDP_VARIABLES: Final = (b"uCSDP", b"ucSDP")  # variables with the caller's and t
 CONTACT_VARIABLES: Final = (b"Cct", b"cct")
 # OpenSIPS' internal variables
 OPENSIPS_VARIABLES: Final = frozenset((*SDP_VARIABLES, b"aCSDP", b"acSDP", *CONTACT_VARIABLES))
-COLUMNS: Final = ("script_flags", "module_flags", "rt_on_answer", "rt_on_timeout", "rt_on_hangup")
+OPENSIPS_ONLY_COLUMNS: Final = (
+    "script_flags",
+    "module_flags",
+    "rt_on_answer",
+    "rt_on_timeout",
+    "rt_on_hangup",
+)
 INTEGER_NAMES_KEY: Final = b"numbers"
-PROFILES: Final = b"profiles"
-FLAGS: Final = b"flags"
+PROFILES_KEY: Final = b"profiles"
+FLAGS_KEY: Final = b"flags"
 # transient flags, meaningless in a row
 TRANSIENT_FLAGS: Final = 1 << 0 | 1 << 1 | 1 << 7 | 1 << 8 | 1 << 9
 
@@ -29,24 +35,28 @@ TypedVariable = tuple[bytes, bytes, bytes]  # name, type, value
 
 TYPE_STRING: Final = b"1"
 TYPE_INTEGER: Final = b"2"
-_FIELD: Final = re.compile(rb"([^\\#|]*+(?:\\.[^\\#|]*+)*+)([#|])", re.DOTALL)
-_ESCAPED: Final = re.compile(rb"\\(.)", re.DOTALL)
+_LIST_FIELD_PATTERN: Final = re.compile(rb"([^\\#|]*+(?:\\.[^\\#|]*+)*+)([#|])", re.DOTALL)
+_ESCAPE_PATTERN: Final = re.compile(rb"\\(.)", re.DOTALL)
 _SPECIAL_CHARACTER: Final = re.compile(rb"[\\#|]")
-_INTEGER: Final = re.compile(rb"-?[0-9]{1,10}")
+_INTEGER_PATTERN: Final = re.compile(rb"-?[0-9]{1,10}")
 
 
 def encode_opensips_list(
-    pairs: Iterable[tuple[bytes, bytes]], numbers: Iterable[bytes] = ()
+    pairs: Iterable[tuple[bytes, bytes]], integer_names: Iterable[bytes] = ()
 ) -> bytes:
     """Serialize name/value pairs in OpenSIPS' format, `name#type#value|`.
 
-    `numbers` names the values to write with the integer type. A backslash escapes separators in
-    names and values. Version 0.1.0 wrote `name#value|` without the type; the escaping keeps the two
-    formats distinguishable.
+    `integer_names` names the values to write with the integer type. A backslash escapes separators
+    in names and values. Version 0.1.0 wrote `name#value|` without the type; the escaping keeps the
+    two formats distinguishable.
     """
     pieces = []
     for name, value in pairs:
-        kind = TYPE_INTEGER if name in numbers and _INTEGER.fullmatch(value) else TYPE_STRING
+        kind = (
+            TYPE_INTEGER
+            if name in integer_names and _INTEGER_PATTERN.fullmatch(value)
+            else TYPE_STRING
+        )
         pieces.append(b"%b#%b#%b|" % (_escaped(name), kind, _escaped(value)))
     return b"".join(pieces)
 
@@ -60,7 +70,7 @@ def parse_opensips_typed_list(blob: bytes) -> Iterator[tuple[bytes, bytes, bytes
     """Parse an OpenSIPS list into (name, type, value) tuples."""
     fields: list[bytes] = []
     at = 0
-    while found := _FIELD.match(blob, at):
+    while found := _LIST_FIELD_PATTERN.match(blob, at):
         at = found.end()
         fields.append(found[1])
         if found[2] == b"|":
@@ -77,58 +87,58 @@ def _escaped(text: bytes) -> bytes:
 
 
 def _unescape(text: bytes) -> bytes:
-    return _ESCAPED.sub(rb"\1", text) if b"\\" in text else text
+    return _ESCAPE_PATTERN.sub(rb"\1", text) if b"\\" in text else text
 
 
 def extract_opensips_data(
-    row: Mapping[str, Any], ours: int, variables: Sequence[TypedVariable], profiles: bytes
+    row: Mapping[str, Any], handled_flags: int, variables: Sequence[TypedVariable], profiles: bytes
 ) -> bytes:
     """Serialize the data in a `dialog` table row that only OpenSIPS uses, so that it can be kept.
 
-    `ours` is the bitmask of the flags that sipherd handles itself, which are left out.
+    `handled_flags` is the bitmask of the flags that sipherd handles itself, which are left out.
     """
-    found = [(name.encode(), str(row[name] or "").encode()) for name in COLUMNS]
+    found = [(name.encode(), str(row[name] or "").encode()) for name in OPENSIPS_ONLY_COLUMNS]
     found = [(name, value) for name, value in found if value not in (b"", b"0")]
-    flags = _to_u32(row["flags"]) & ~(ours | TRANSIENT_FLAGS)
+    flags = _to_u32(row["flags"]) & ~(handled_flags | TRANSIENT_FLAGS)
     if flags:
-        found.append((FLAGS, b"%d" % flags))
+        found.append((FLAGS_KEY, b"%d" % flags))
     numbers = sorted(name for name, kind, _ in variables if kind == TYPE_INTEGER)
     if numbers:
         found.append((INTEGER_NAMES_KEY, encode_opensips_list((name, b"") for name in numbers)))
     shared = dict(name.split(b"/", 1) for name, _ in parse_opensips_list(profiles) if b"/" in name)
     if shared:
-        found.append((PROFILES, encode_opensips_list(sorted(shared.items()))))
+        found.append((PROFILES_KEY, encode_opensips_list(sorted(shared.items()))))
     found += [(name, value) for name, _, value in variables if name in CONTACT_VARIABLES and value]
     return encode_opensips_list(found)
 
 
-def integer_variable_names(kept: bytes) -> frozenset[bytes]:
+def integer_variable_names(opensips_data: bytes) -> frozenset[bytes]:
     """Return the names of the variables that OpenSIPS stores as integers."""
     return frozenset(
         name
         for name, _ in parse_opensips_list(
-            dict(parse_opensips_list(kept)).get(INTEGER_NAMES_KEY, b"")
+            dict(parse_opensips_list(opensips_data)).get(INTEGER_NAMES_KEY, b"")
         )
     )
 
 
-def contact_variables(kept: bytes) -> list[tuple[bytes, bytes]]:
+def contact_variables(opensips_data: bytes) -> list[tuple[bytes, bytes]]:
     """Return the Contact variables that OpenSIPS requires in every row."""
-    found = dict(parse_opensips_list(kept)) if kept else {}
+    found = dict(parse_opensips_list(opensips_data)) if opensips_data else {}
     return [(name, found.get(name, b"")) for name in CONTACT_VARIABLES]
 
 
 def restore_opensips_data(
-    row: dict[str, Any], kept: bytes, profiles: Sequence[tuple[bytes, bytes]]
+    row: dict[str, Any], opensips_data: bytes, profiles: Sequence[tuple[bytes, bytes]]
 ) -> None:
     """Write the preserved OpenSIPS-only data back into a row."""
-    found = dict(parse_opensips_list(kept))
-    for name in COLUMNS:
+    found = dict(parse_opensips_list(opensips_data))
+    for name in OPENSIPS_ONLY_COLUMNS:
         value = found.get(name.encode())
         if value is not None:
             row[name] = _to_u32(value) if name == "module_flags" else value.decode(errors="replace")
-    row["flags"] |= _to_u32(found.get(FLAGS))
-    shared = dict(parse_opensips_list(found.get(PROFILES, b"")))
+    row["flags"] |= _to_u32(found.get(FLAGS_KEY))
+    shared = dict(parse_opensips_list(found.get(PROFILES_KEY, b"")))
     if shared and profiles:
         pairs = [
             (b"%b/%b" % (name, shared[name]) if name in shared else name, value)

@@ -3,8 +3,8 @@ cimport cython
 from proxy.shm.packed cimport get_u16, get_u32, get_u64
 
 cdef int AT_ANSWERED, AT_END_CODE, AT_FLAGS, AT_STATE, DELETED
-cdef unsigned int ANSWER_INFERRED, END_INFERRED, ENDED_CUT_OFF, RESTARTED, REQUEST_TIMEOUT
-cdef int UNKNOWN, INFERRED, OBSERVED
+cdef unsigned int ANSWER_INFERRED, END_INFERRED, ENDED_WHILE_ISOLATED, RESTARTED, REQUEST_TIMEOUT
+cdef int RANK_UNKNOWN, RANK_INFERRED, RANK_OBSERVED
 
 @cython.locals(p="const unsigned char *")
 cpdef int answer_rank(bytes payload) except -1
@@ -12,4 +12,4 @@ cpdef int answer_rank(bytes payload) except -1
 cpdef int end_rank(bytes payload) except -1
 cpdef bint is_outcome_inferred(bytes payload) except -1
 @cython.locals(answer=int, ours=int, theirs=int, restarted="unsigned int")
-cpdef int compare_outcomes(bytes one, bytes other) except -9
+cpdef int compare_outcomes(bytes first, bytes second) except -9

@@ -18,7 +18,7 @@ from proxy.dialog.layout import (
     AT_FLAGS,
     AT_STATE,
     END_INFERRED,
-    ENDED_CUT_OFF,
+    ENDED_WHILE_ISOLATED,
     RESTARTED,
 )
 from proxy.dialog.states import DialogState, EndReason
@@ -30,58 +30,73 @@ DELETED = int(DialogState.DELETED)
 REQUEST_TIMEOUT = 408
 BYE_REASONS = (EndReason.UPSTREAM_BYE, EndReason.DOWNSTREAM_BYE)
 # ranks of an answer or an end
-UNKNOWN = 0  # no answer; an end that a node concluded while it received nothing at all
-INFERRED = 1  # also the rank of a call that has not ended
-OBSERVED = 2
+RANK_UNKNOWN = 0  # no answer; an end that a node concluded while it received nothing at all
+RANK_INFERRED = 1  # also the rank of a call that has not ended
+RANK_OBSERVED = 2
 
 
 def answer_rank(payload: bytes) -> int:
-    """Return `OBSERVED` or `INFERRED` for a call's answer, or `UNKNOWN` if it has none."""
+    """Return how certain it is that a call was answered.
+
+    The result is `RANK_OBSERVED` if a node saw the 2xx or ACK, `RANK_INFERRED` if the answer was
+    only deduced from a BYE, and `RANK_UNKNOWN` if no answer is recorded.
+    """
     p = payload
     if not get_u64(p, AT_ANSWERED):
-        return UNKNOWN
-    return INFERRED if get_u32(p, AT_FLAGS) & ANSWER_INFERRED else OBSERVED
+        return RANK_UNKNOWN
+    return RANK_INFERRED if get_u32(p, AT_FLAGS) & ANSWER_INFERRED else RANK_OBSERVED
 
 
 def end_rank(payload: bytes) -> int:
-    """Return how certain a call's end is. A call that has not ended ranks as `INFERRED`."""
+    """Return how certain a call's recorded end is, for choosing between two nodes' records.
+
+    An end that a SIP message proves ranks above one inferred from a timeout. A call that has not
+    ended ranks as `RANK_INFERRED`.
+    """
     p = payload
     if p[AT_STATE] != DELETED:
-        return INFERRED
+        return RANK_INFERRED
     flags = get_u32(p, AT_FLAGS)
     if flags & END_INFERRED:
-        return UNKNOWN if flags & ENDED_CUT_OFF else INFERRED
+        return RANK_UNKNOWN if flags & ENDED_WHILE_ISOLATED else RANK_INFERRED
     # Earlier versions set no flag for their timeouts.
     is_timeout = get_u16(p, AT_END_CODE) == REQUEST_TIMEOUT and not get_u64(p, AT_ANSWERED)
-    return INFERRED if is_timeout else OBSERVED
+    return RANK_INFERRED if is_timeout else RANK_OBSERVED
 
 
 def is_outcome_inferred(payload: bytes) -> bool:
-    """Return True if a peer could know better when or how an ended call was answered or ended."""
-    return answer_rank(payload) == INFERRED or end_rank(payload) != OBSERVED
+    """Return True if an ended call's answer or end was deduced rather than seen in a SIP message.
 
-
-def compare_outcomes(one: bytes, other: bytes) -> int:
-    """Compare two records of one call: positive if `one` is better, negative if `other` is, or 0.
-
-    The better answer decides, and then the better end. An answered call that has ended in only one
-    of the records gives 0, because the merge then ends it leg by leg.
+    A peer node may then have more accurate data.
     """
-    answer = answer_rank(one)
-    if answer != answer_rank(other):
-        return answer - answer_rank(other)
-    ours, theirs = end_rank(one), end_rank(other)
-    if answer == UNKNOWN:
-        restarted = get_u32(one, AT_FLAGS) & RESTARTED
-        if restarted != get_u32(other, AT_FLAGS) & RESTARTED:
+    return answer_rank(payload) == RANK_INFERRED or end_rank(payload) != RANK_OBSERVED
+
+
+def compare_outcomes(first: bytes, second: bytes) -> int:
+    """Compare two nodes' records of one call by how certain their answer and end are.
+
+    The result is positive if `first` is more certain, negative if `second` is, and otherwise 0. The
+    answer is compared before the end. An answered call that has ended in only one of the records
+    gives 0, because the merge then ends it leg by leg.
+    """
+    answer = answer_rank(first)
+    if answer != answer_rank(second):
+        return answer - answer_rank(second)
+    ours, theirs = end_rank(first), end_rank(second)
+    if answer == RANK_UNKNOWN:
+        restarted = get_u32(first, AT_FLAGS) & RESTARTED
+        if restarted != get_u32(second, AT_FLAGS) & RESTARTED:
             return 1 if restarted else -1
-    elif one[AT_STATE] != other[AT_STATE] and ours != UNKNOWN and theirs != UNKNOWN:
+    elif first[AT_STATE] != second[AT_STATE] and ours != RANK_UNKNOWN and theirs != RANK_UNKNOWN:
         return 0
-    elif ours == theirs and one[AT_STATE] == DELETED:
-        return _is_ended_by_party(one) - _is_ended_by_party(other)
+    elif ours == theirs and first[AT_STATE] == DELETED:
+        return _is_ended_by_party(first) - _is_ended_by_party(second)
     return ours - theirs
 
 
 def _is_ended_by_party(payload: bytes) -> bool:
-    """Return True if a party has sent the BYE. A node that has missed it sends its own later."""
+    """Return True if the caller or callee sent the BYE that ended the call.
+
+    A node that has missed that BYE generates its own later.
+    """
     return get_u16(payload, AT_END_REASON) in BYE_REASONS

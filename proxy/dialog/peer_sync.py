@@ -1,8 +1,8 @@
-"""What the dialog table has had in common with the peers' tables, kept across restarts.
+"""Timestamps that say how far the dialog table was in sync with its peers; they survive restarts.
 
-A node that once had every call created before some time knows that such a call has ended if it
-now has no record of it. That is how it recognizes the stale calls of a peer that was restored from
-a snapshot, long after their tombstones were dropped.
+If a node has received every call created before some time, and now has no record of such a call,
+the call must have ended. This identifies the stale calls of a peer that was restored from a
+snapshot, long after their tombstones were dropped.
 """
 
 from __future__ import annotations
@@ -18,36 +18,39 @@ from proxy.shm.dialog_table import DialogTable
 from proxy.shm.words import get_u32, get_u64, put_u32
 
 # Header words of the dialog table.
-_SYNCED_AT: Final = layout.KIND_WORDS_AT + 144
-_COMPLETE_BEFORE: Final = layout.KIND_WORDS_AT + 152
-_PEERS: Final = layout.KIND_WORDS_AT + 160
-_FOREIGN_SETUP_AT: Final = layout.KIND_WORDS_AT + 168
+_SYNCED_AT: Final = layout.CUSTOM_HEADER_OFFSET + 144
+_COMPLETE_BEFORE_AT: Final = layout.CUSTOM_HEADER_OFFSET + 152
+_PEER_SET_HASH_AT: Final = layout.CUSTOM_HEADER_OFFSET + 160
+_FOREIGN_SETUP_AT: Final = layout.CUSTOM_HEADER_OFFSET + 168
 SPLIT_EVIDENCE_MS: Final = 30_000  # a dead peer leaves a few such calls, but no new ones
 OUTAGE_DETECTION_MS: Final = 5_000  # replication may have gone on this long after the last check
 
 
-class PeerSyncMarks:
+class PeerSyncTimes:
     """The times in the dialog table's header that describe its replication, in wall clock ms."""
 
     def __init__(self, table: DialogTable) -> None:
         self._table = table
         self._arena = table.arena
 
-    def on_synced(self, wall: int, complete_before: int, peers: int) -> None:
+    def on_synced(self, wall: int, complete_before: int, peer_set_hash: int) -> None:
         """Record that the table has received every call that was created before a time.
 
-        `peers` is a hash of the set of peers for which that is true.
+        `peer_set_hash` is a hash of the set of peers for which that is true.
         """
-        self._arena.put_u64(_COMPLETE_BEFORE, complete_before)
-        self._arena.put_u64(_PEERS, peers)
+        self._arena.put_u64(_COMPLETE_BEFORE_AT, complete_before)
+        self._arena.put_u64(_PEER_SET_HASH_AT, peer_set_hash)
         self._arena.put_u64(_SYNCED_AT, wall)
 
-    def complete_before_ms(self, peers: int) -> int:
-        """Return the creation time before which a missing call is known to have ended, or 0."""
+    def complete_before_ms(self, peer_set_hash: int) -> int:
+        """Return the time in ms up to which this node has received all calls of its peers, or 0.
+
+        A call that was created earlier and has no record here is known to have ended.
+        """
         has_lost_records = self._arena.u64(_SYNCED_AT) <= complete_since_ms(self._table)
-        if has_lost_records or peers != self._arena.u64(_PEERS):
+        if has_lost_records or peer_set_hash != self._arena.u64(_PEER_SET_HASH_AT):
             return 0
-        before: int = self._arena.u64(_COMPLETE_BEFORE)
+        before: int = self._arena.u64(_COMPLETE_BEFORE_AT)
         return before
 
     def is_known_to_peers(self, payload: bytes) -> bool:
@@ -65,15 +68,15 @@ class PeerSyncMarks:
         return at_ms > max(self._arena.u64(_SYNCED_AT), wall - SPLIT_EVIDENCE_MS)
 
 
-def is_forgotten_call(key: bytes, payload: bytes, complete_before_ms: int) -> bool:
-    """Return True if a peer's record, which this node lacks, is of a call that has ended."""
+def is_stale_peer_call(key: bytes, payload: bytes, complete_before_ms: int) -> bool:
+    """Return True if a peer's dialog record is stale: the call has ended and was deleted here."""
     if get_u64(payload, at.AT_CREATED) >= complete_before_ms or is_dialog_tombstone(payload):
         return False
     # An ended call moves to a new key when its INVITE is sent again.
     return payload[at.AT_STATE] != DialogState.DELETED or key.count(b"\0") == 1
 
 
-def make_forgotten_call_tombstone(payload: bytes) -> bytearray:
+def make_stale_call_tombstone(payload: bytes) -> bytearray:
     """Return a tombstone, still without its version, that wins over a peer's stale record."""
     draft = make_dialog_tombstone(payload)
     draft[at.AT_STATE] = DialogState.DELETED

@@ -11,8 +11,8 @@ from proxy.limits.bounds import PROFILE_VALUE_BYTES
 from proxy.shm.profile_table import ProfileTable
 
 GATEWAY = b"gateway"  # built-in profile of the calls on each gateway
-PARKED = b"parked"  # built-in profile of the calls in each parking slot
-BUILTIN_PROFILES = (GATEWAY, PARKED)
+PARKED_PROFILE = b"parked"  # built-in profile of the calls in each parking slot
+BUILTIN_PROFILES = (GATEWAY, PARKED_PROFILE)
 # Key prefix for the group of calls that this node has routed to a gateway. With cluster quotas, the
 # group is limited to this node's quota, which is stored as `QUOTA_BASE` minus the channels
 # attributed to other nodes.
@@ -65,17 +65,19 @@ class DialogProfiles:
         table = self.table
         if not self.uses_quotas or not key.startswith(_GATEWAY_KEY_PREFIX):
             return table.join(key, did, dialog_hash, limit, now)
-        place = _QUOTA_KEY_PREFIX + key
-        if not table.has_group(place):  # the gateway has no limit, or this node has no quota yet
+        profile_key = _QUOTA_KEY_PREFIX + key
+        if not table.has_group(
+            profile_key
+        ):  # the gateway has no limit, or this node has no quota yet
             return limit == 0 and table.join(key, did, dialog_hash, 0, now)
-        if not table.join(place, did, dialog_hash, _QUOTA_BASE if limit else 0, now):
+        if not table.join(profile_key, did, dialog_hash, _QUOTA_BASE if limit else 0, now):
             return False
         entered = False
         try:
             entered = table.join(key, did, dialog_hash, limit, now)
         finally:
             if not entered:
-                table.remove_member(place, did, now)
+                table.remove_member(profile_key, did, now)
         return entered
 
     def remove_member(self, key: bytes, did: bytes, now: int) -> bool:
@@ -119,7 +121,7 @@ def gateway_quota_key(gateway: bytes) -> bytes:
 
 def gateway_quota(table: ProfileTable, gateway: bytes, now: int) -> int | None:
     """Return this node's call quota for a gateway, or None if only the shared limit applies."""
-    place = gateway_quota_key(gateway)
-    if not table.has_group(place):
+    profile_key = gateway_quota_key(gateway)
+    if not table.has_group(profile_key):
         return None
-    return QUOTA_BASE - table.member_count(place, now) + len(table.list_members(place))
+    return QUOTA_BASE - table.member_count(profile_key, now) + len(table.list_members(profile_key))

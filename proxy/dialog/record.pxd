@@ -18,16 +18,16 @@ cdef inline bytes _join_with_nul(bytes one, bytes other):
     memcpy(p + size + 1, PyBytes_AS_STRING(other), len(other))
     return made
 
-cdef int AT_BRANCH
-cdef int AT_CREATED, AT_DID, AT_DUE, AT_EPOCH, AT_FLAGS, AT_INVITE_CSEQ, AT_LEGS, AT_LENGTH
-cdef int AT_LENGTHS, AT_LIFETIME, AT_NODE, AT_OWNER, AT_STATE, AT_VERSION, DID_END, FORMAT
-cdef int HEADER_BYTES, LEG_BYTES, LEG_ANSWERED, LEG_AT_STRINGS, LEG_CALLER_CSEQ, LEG_LENGTHS
+cdef int AT_BRANCH_HASH
+cdef int AT_CREATED, AT_DID, AT_NEXT_CHECK, AT_EPOCH, AT_FLAGS, AT_INVITE_CSEQ, AT_LEGS, AT_LENGTH
+cdef int AT_LENGTHS, AT_LIFETIME, AT_NODE, AT_OWNER_NODE, AT_STATE, AT_VERSION, DID_END, FORMAT
+cdef int HEADER_BYTES, LEG_BYTES, LEG_ANSWERED, LEG_STRINGS_OFFSET, LEG_CALLER_CSEQ, LEG_LENGTHS
 cdef int LEG_STATE, LEG_STRING_COUNT, LEG_TAG, EXTENSIONS
-cdef int UNITS_ACTIVE, UNITS_EARLY
+cdef int GAUGE_WEIGHT_ACTIVE, GAUGE_WEIGHT_EARLY
 cdef int AT_END_REASON, AT_ENDED, LEG_END_REASON, LEG_ENDED, LEG_FLAGS, LEG_HAS_BYE
 cdef int EARLY, CONFIRMED_NA, CONFIRMED, DELETED, LAST_STATE
 cdef Py_ssize_t MAX_STRING_BYTES
-cdef bytes HEX, NO_SDP
+cdef bytes HEX_DIGITS, NO_SDP
 cdef Py_ssize_t MAX_DID_TEXT_BYTES
 
 cpdef bytes dialog_key(bytes call_id, bytes caller_tag)
@@ -51,7 +51,7 @@ cpdef Py_ssize_t find_leg_offset(bytes payload, bytes tag) except -2
 @cython.locals(record=bytearray, p="unsigned char *", size=Py_ssize_t, at=Py_ssize_t, text=bytes,
                end=Py_ssize_t, length=Py_ssize_t)
 cpdef bytes new_dialog_record(bytes did, unsigned long long version, unsigned int owner,
-                  unsigned long long now_ms, unsigned int due, unsigned int lifetime,
+                  unsigned long long now_ms, unsigned int next_check_at, unsigned int lifetime,
                   unsigned int flags, unsigned int cseq, unsigned int branch, tuple strings)
 @cython.locals(p="const unsigned char *", q="unsigned char *", grown=bytearray, legs=int,
                leg=Py_ssize_t, size=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t, length=Py_ssize_t,
@@ -59,11 +59,11 @@ cpdef bytes new_dialog_record(bytes did, unsigned long long version, unsigned in
 cpdef bytearray mutable_copy_with_added_leg(bytes payload, int state, unsigned int cseq,
                              unsigned long long answered_ms, bytes tag, bytes contact,
                              bytes routes, bytes socket, bytes destination,
-                             bytes reached)
+                             bytes real_address)
 cpdef bytes copy_with_added_leg(bytes payload, int state, unsigned int cseq,
     unsigned long long answered_ms,
                      bytes tag, bytes contact, bytes routes, bytes socket,
-                     bytes destination, bytes reached)
+                     bytes destination, bytes real_address)
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)
 cpdef bytes copy_with_dialog_string(bytes payload, int field, bytes value)
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, before=int)

@@ -8,10 +8,9 @@ from __future__ import annotations
 import cython
 
 from proxy.dialog.layout import (
-    AT_BRANCH,
+    AT_BRANCH_HASH,
     AT_CREATED,
     AT_DID,
-    AT_DUE,
     AT_END_REASON,
     AT_ENDED,
     AT_EPOCH,
@@ -21,16 +20,18 @@ from proxy.dialog.layout import (
     AT_LENGTH,
     AT_LENGTHS,
     AT_LIFETIME,
+    AT_NEXT_CHECK,
     AT_NODE,
-    AT_OWNER,
+    AT_OWNER_NODE,
     AT_STATE,
     AT_VERSION,
     DID_END,
     EXTENSIONS,
     FORMAT,
+    GAUGE_WEIGHT_ACTIVE,
+    GAUGE_WEIGHT_EARLY,
     HEADER_BYTES,
     LEG_ANSWERED,
-    LEG_AT_STRINGS,
     LEG_BYTES,
     LEG_CALLER_CSEQ,
     LEG_END_REASON,
@@ -40,9 +41,8 @@ from proxy.dialog.layout import (
     LEG_LENGTHS,
     LEG_STATE,
     LEG_STRING_COUNT,
+    LEG_STRINGS_OFFSET,
     LEG_TAG,
-    UNITS_ACTIVE,
-    UNITS_EARLY,
 )
 from proxy.dialog.states import DialogState
 from proxy.errors import CorruptRecord
@@ -71,7 +71,7 @@ CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
 LAST_STATE = int(max(DialogState))
 MAX_STRING_BYTES = 0xFFFF
-HEX = b"0123456789abcdef"
+HEX_DIGITS = b"0123456789abcdef"
 NO_SDP = b""
 MAX_DID_TEXT_BYTES = 32  # maximum length of a dialog ID as text
 
@@ -87,8 +87,8 @@ def dialog_gauge_weight(state: int) -> int:
     Both counts share one integer: early dialogs in the low half, and active ones in the high half.
     """
     if state in (CONFIRMED, CONFIRMED_NA):
-        return UNITS_ACTIVE
-    return UNITS_EARLY if state == EARLY else 0
+        return GAUGE_WEIGHT_ACTIVE
+    return GAUGE_WEIGHT_EARLY if state == EARLY else 0
 
 
 def is_record_well_formed(payload: bytes) -> bool:
@@ -108,7 +108,7 @@ def is_record_well_formed(payload: bytes) -> bool:
         return False
     at = HEADER_BYTES
     while at < strings:
-        end = strings + get_u32(p, at + LEG_AT_STRINGS)
+        end = strings + get_u32(p, at + LEG_STRINGS_OFFSET)
         for field in range(LEG_STRING_COUNT):
             end += get_u16(p, at + LEG_LENGTHS + 2 * field)
         if end > size or not 0 < p[at + LEG_STATE] <= LAST_STATE:
@@ -137,18 +137,18 @@ def format_dialog_id(payload: bytes) -> bytes:
         half = get_u32(p, AT_DID + 4) & 0x7FFFFFFF
         at = 0
         while half > 15:
-            out[at] = HEX[half & 15]
+            out[at] = HEX_DIGITS[half & 15]
             half >>= 4
             at += 1
-        out[at] = HEX[half]
+        out[at] = HEX_DIGITS[half]
         out[at + 1] = ord(".")
         at += 2
         half = get_u32(p, AT_DID)
         while half > 15:
-            out[at] = HEX[half & 15]
+            out[at] = HEX_DIGITS[half & 15]
             half >>= 4
             at += 1
-        out[at] = HEX[half]
+        out[at] = HEX_DIGITS[half]
         text = out[: at + 1]
         return text if cython.compiled else bytes(text)  # type: ignore[return-value]
     at = _put_hex(out, MAX_DID_TEXT_BYTES, get_u64(p, AT_DID)) - 1
@@ -162,7 +162,7 @@ def format_dialog_id(payload: bytes) -> bytes:
 
 def _put_hex(p: bytearray, end: int, value: int) -> int:
     """Write `value` in hex so that it ends before offset `end`; return its start offset."""
-    digits = HEX
+    digits = HEX_DIGITS
     while True:
         end -= 1
         p[end] = digits[value & 15]
@@ -184,7 +184,7 @@ def read_dialog_string(payload: bytes, field: int) -> bytes:
 def read_leg_string(payload: bytes, leg: int, field: int) -> bytes:
     """Return the string with index `field` of the leg whose header is at offset `leg`."""
     p = payload
-    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_AT_STRINGS)
+    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
     for before in range(field):
         start += get_u16(p, leg + LEG_LENGTHS + 2 * before)
     return p[start : start + get_u16(p, leg + LEG_LENGTHS + 2 * field)]
@@ -199,7 +199,7 @@ def find_leg_offset(payload: bytes, tag: bytes) -> int:
     at = HEADER_BYTES
     while at < strings:
         if get_u16(p, at + LEG_LENGTHS + 2 * LEG_TAG) == length:
-            start = strings + get_u32(p, at + LEG_AT_STRINGS)
+            start = strings + get_u32(p, at + LEG_STRINGS_OFFSET)
             index = 0
             while index < length and p[start + index] == t[index]:
                 index += 1
@@ -214,7 +214,7 @@ def new_dialog_record(
     version: int,
     owner: int,
     now_ms: int,
-    due: int,
+    next_check_at: int,
     lifetime: int,
     flags: int,
     cseq: int,
@@ -231,11 +231,11 @@ def new_dialog_record(
     put_u64(p, AT_VERSION, version)
     put_u64(p, AT_CREATED, now_ms)
     put_u32(p, AT_LIFETIME, lifetime)
-    put_u32(p, AT_DUE, due)
+    put_u32(p, AT_NEXT_CHECK, next_check_at)
     put_u32(p, AT_FLAGS, flags)
     put_u32(p, AT_INVITE_CSEQ, cseq)
-    put_u32(p, AT_BRANCH, branch)
-    put_u16(p, AT_OWNER, owner)
+    put_u32(p, AT_BRANCH_HASH, branch)
+    put_u16(p, AT_OWNER_NODE, owner)
     put_u32(p, AT_LENGTH, size)
     at = AT_LENGTHS
     end = HEADER_BYTES
@@ -258,11 +258,11 @@ def copy_with_added_leg(
     routes: bytes,
     socket: bytes,
     destination: bytes,
-    reached: bytes,
+    real_address: bytes,
 ) -> bytes:
     """Return a copy of an encoded record with one more callee leg."""
     grown = mutable_copy_with_added_leg(
-        payload, state, cseq, answered_ms, tag, contact, routes, socket, destination, reached
+        payload, state, cseq, answered_ms, tag, contact, routes, socket, destination, real_address
     )
     return frozen_copy(grown)
 
@@ -277,14 +277,14 @@ def mutable_copy_with_added_leg(
     routes: bytes,
     socket: bytes,
     destination: bytes,
-    reached: bytes,
+    real_address: bytes,
 ) -> bytearray:
     """Return a mutable copy of an encoded record with one more callee leg."""
     p = payload
     legs = p[AT_LEGS]
     leg = HEADER_BYTES + legs * LEG_BYTES
     size = len(payload)
-    strings = (tag, contact, routes, socket, destination, NO_SDP, reached)
+    strings = (tag, contact, routes, socket, destination, NO_SDP, real_address)
     end = size + LEG_BYTES + _checked_lengths(strings)
     grown = zeroed_buffer(end)
     q = grown
@@ -295,7 +295,7 @@ def mutable_copy_with_added_leg(
     q[leg + LEG_STATE] = state
     put_u32(q, leg + LEG_CALLER_CSEQ, cseq)
     put_u64(q, leg + LEG_ANSWERED, answered_ms)
-    put_u32(q, leg + LEG_AT_STRINGS, size - leg)
+    put_u32(q, leg + LEG_STRINGS_OFFSET, size - leg)
     at = leg + LEG_LENGTHS
     end = size + LEG_BYTES
     for text in strings:
@@ -319,7 +319,7 @@ def copy_with_dialog_string(payload: bytes, field: int, value: bytes) -> bytes:
 def copy_with_leg_string(payload: bytes, leg: int, field: int, value: bytes) -> bytes:
     """Return a copy of an encoded record with one string of a leg replaced."""
     p = payload
-    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_AT_STRINGS)
+    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
     for before in range(field):
         start += get_u16(p, leg + LEG_LENGTHS + 2 * before)
     return _replace_string(payload, leg + LEG_LENGTHS + 2 * field, start, value)
@@ -342,8 +342,8 @@ def _replace_string(payload: bytes, length_at: int, start: int, value: bytes) ->
     at = HEADER_BYTES
     while at < strings:
         if length_at < at:  # strings are stored in the same order as their length fields
-            offset = get_u32(p, at + LEG_AT_STRINGS)
-            put_u32(q, at + LEG_AT_STRINGS, offset + length - old)
+            offset = get_u32(p, at + LEG_STRINGS_OFFSET)
+            put_u32(q, at + LEG_STRINGS_OFFSET, offset + length - old)
         at += LEG_BYTES
     return frozen_copy(grown)
 

@@ -19,18 +19,18 @@ from proxy.dialog.layout import (
     EXTENSIONS,
     HEADER_BYTES,
     LEG_ANSWERED,
-    LEG_AT_STRINGS,
     LEG_BYTES,
     LEG_CALLER_CSEQ,
-    LEG_CALLER_GENERATED,
+    LEG_CALLER_GENERATED_CSEQ,
     LEG_CALLER_SHIFT_BASE,
     LEG_CSEQ,
+    LEG_CSEQ_SHIFT_BASE,
     LEG_END_REASON,
     LEG_EXTENSIONS,
-    LEG_GENERATED,
+    LEG_GENERATED_CSEQ,
     LEG_LENGTHS,
     LEG_SDP,
-    LEG_SHIFT_BASE,
+    LEG_STRINGS_OFFSET,
     PROFILES,
     SDP,
     VARIABLES,
@@ -58,9 +58,9 @@ if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64
     from proxy.sip.grammar import find_byte
 
-LAST_REASON = int(max(EndReason))
+MAX_END_REASON = int(max(EndReason))
 MAX_TIMESTAMP_MS = 0xFFFFFFFF * 1000  # the latest time whose seconds fit into 32 bits
-HOST_PORT_BYTES = 64
+MAX_HOST_PORT_BYTES = 64
 PAIR_OVERHEAD = 3  # bytes per list entry in addition to the name and value
 MAX_VARIABLES_BYTES = DIALOG_VARS_ENCODED_BYTES
 MAX_PROFILES_BYTES = MAX_DIALOG_PROFILES * (
@@ -72,13 +72,13 @@ MAX_STRING_LENGTHS = (
     DIALOG_URI_BYTES,
     DIALOG_CONTACT_BYTES,
     DIALOG_ROUTES_BYTES,
-    HOST_PORT_BYTES,
+    MAX_HOST_PORT_BYTES,
     TAG_NAME_BYTES,
     MAX_VARIABLES_BYTES,
     MAX_PROFILES_BYTES,
-    HOST_PORT_BYTES,
+    MAX_HOST_PORT_BYTES,
     DIALOG_SDP_BYTES,
-    HOST_PORT_BYTES,
+    MAX_HOST_PORT_BYTES,
     DIALOG_URI_BYTES,
     DIALOG_URI_BYTES,
 )
@@ -86,10 +86,10 @@ MAX_LEG_STRING_LENGTHS = (
     TAG_BYTES,
     DIALOG_CONTACT_BYTES,
     DIALOG_ROUTES_BYTES,
-    HOST_PORT_BYTES,
-    HOST_PORT_BYTES,
+    MAX_HOST_PORT_BYTES,
+    MAX_HOST_PORT_BYTES,
     DIALOG_SDP_BYTES,
-    HOST_PORT_BYTES,
+    MAX_HOST_PORT_BYTES,
 )
 
 HIGHEST_CSEQ = MAX_CSEQ
@@ -98,14 +98,14 @@ MAX_EXTENSION_BYTES = 0xFFFF  # the content of extension fields is not validated
 LEG_CSEQ_OFFSETS = (
     LEG_CSEQ,
     LEG_CALLER_CSEQ,
-    LEG_GENERATED,
-    LEG_CALLER_GENERATED,
-    LEG_SHIFT_BASE,
+    LEG_GENERATED_CSEQ,
+    LEG_CALLER_GENERATED_CSEQ,
+    LEG_CSEQ_SHIFT_BASE,
     LEG_CALLER_SHIFT_BASE,
 )
 TAB = 0x09
 SPACE = 0x20
-DELETE = 0x7F
+ASCII_DEL = 0x7F
 
 
 def is_valid_dialog_entry(key: bytes, payload: bytes) -> bool:
@@ -137,7 +137,7 @@ def is_valid_dialog_record(payload: bytes) -> bool:
         return False
     p = payload
     legs = p[AT_LEGS]
-    if legs > MAX_DIALOG_LEGS or get_u16(p, AT_END_REASON) > LAST_REASON:
+    if legs > MAX_DIALOG_LEGS or get_u16(p, AT_END_REASON) > MAX_END_REASON:
         return False
     if (
         not _are_valid_timestamps(payload, AT_CREATED, 3)
@@ -168,7 +168,7 @@ def is_valid_dialog_record(payload: bytes) -> bool:
         return False
     leg = HEADER_BYTES
     while leg < HEADER_BYTES + legs * LEG_BYTES and _is_plausible_leg(payload, leg):
-        start = HEADER_BYTES + legs * LEG_BYTES + get_u32(p, leg + LEG_AT_STRINGS)
+        start = HEADER_BYTES + legs * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
         if start < end:  # overlapping strings would be corrupted by a later change
             return False
         end = start
@@ -180,14 +180,14 @@ def is_valid_dialog_record(payload: bytes) -> bool:
 
 def _is_plausible_leg(payload: bytes, leg: int) -> bool:
     p = payload
-    if get_u16(p, leg + LEG_END_REASON) > LAST_REASON or not _are_valid_timestamps(
+    if get_u16(p, leg + LEG_END_REASON) > MAX_END_REASON or not _are_valid_timestamps(
         payload, leg + LEG_ANSWERED, 2
     ):
         return False
     for at in LEG_CSEQ_OFFSETS:
         if get_u32(p, leg + at) > HIGHEST_CSEQ:
             return False
-    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_AT_STRINGS)
+    start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES + get_u32(p, leg + LEG_STRINGS_OFFSET)
     for field in range(LEG_EXTENSIONS):
         end = start + get_u16(p, leg + LEG_LENGTHS + 2 * field)
         if end - start > MAX_LEG_STRING_LENGTHS[field]:
@@ -211,6 +211,6 @@ def _is_header_safe(payload: bytes, start: int, end: int) -> bool:
     """Return True if a byte range is safe in a header: no control characters except tab."""
     p = payload
     for index in range(start, end):
-        if (p[index] < SPACE and p[index] != TAB) or p[index] == DELETE:
+        if (p[index] < SPACE and p[index] != TAB) or p[index] == ASCII_DEL:
             return False
     return True

@@ -12,6 +12,6 @@ cdef unsigned long long WRITE_FAILED
 @cython.locals(p="const unsigned char *", ended="long long", flags="unsigned int")
 cpdef bint is_dialog_removable(bytes payload, long long now, long long delete_delay) except -1
 @cython.locals(sealed=list, dialog=Dialog)
-cpdef list seal_dialogs(list dialogs)
+cpdef list finalize_ended_dialogs(list dialogs)
 @cython.locals(flags="unsigned int", draft=bytearray, payload=bytes, stamp="unsigned long long")
-cdef bint _seal(Dialog dialog) except -1
+cdef bint _finalize_dialog(Dialog dialog) except -1

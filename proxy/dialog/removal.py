@@ -1,4 +1,4 @@
-"""The last steps of an ended call: when its record may go, and sealing it for its CDR."""
+"""Removal of ended dialogs: when a record may be deleted, and making it final for its CDR."""
 
 from __future__ import annotations
 
@@ -40,19 +40,19 @@ def is_dialog_removable(payload: bytes, now: int, delete_delay: int) -> bool:
     return now >= ended + delete_delay
 
 
-def seal_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
+def finalize_ended_dialogs(dialogs: list[Dialog]) -> list[Dialog]:
     """Mark ended dialogs as final, so that no late 2xx revives them while their CDRs are written.
 
     Return those that are sealed, without any that have changed or passed to another node meanwhile.
     """
     sealed = []
     for dialog in dialogs:
-        if dialog.store.is_responsible_for(dialog.encoded_record) and _seal(dialog):
+        if dialog.store.is_responsible_for(dialog.encoded_record) and _finalize_dialog(dialog):
             sealed.append(dialog)
     return sealed
 
 
-def _seal(dialog: Dialog) -> bool:
+def _finalize_dialog(dialog: Dialog) -> bool:
     flags = get_u32(dialog.encoded_record, AT_FLAGS)
     if flags & CDR_STARTED:
         return True

@@ -31,50 +31,50 @@ from zlib import crc32
 
 import cython
 
-from proxy.dialog.clock_steps import ANSWER_STEP, END_STEP
+from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, END_STEP_FIELD
 from proxy.dialog.ended_call import steady_time
 from proxy.dialog.fields import copy_with_extension, read_extension
 from proxy.dialog.layout import (
     AT_ANSWERED,
-    AT_BRANCH,
+    AT_BRANCH_HASH,
     AT_CREATED,
     AT_DID,
-    AT_DUE,
     AT_FLAGS,
     AT_INVITE_CSEQ,
     AT_LEGS,
     AT_LENGTH,
     AT_LENGTHS,
+    AT_NEXT_CHECK,
     AT_NODE,
-    AT_OWNER,
+    AT_OWNER_NODE,
     AT_PROFILES,
     AT_STATE,
     AT_VERSION,
     CDR_STARTED,
     CDR_WRITTEN,
     END_INFERRED,
-    ENDED_CUT_OFF,
+    ENDED_WHILE_ISOLATED,
     HEADER_BYTES,
     LEG_ANSWERED,
     LEG_BYTES,
     LEG_CALLER_CSEQ,
-    LEG_CALLER_GENERATED,
+    LEG_CALLER_GENERATED_CSEQ,
     LEG_CALLER_PREV_SHIFT,
     LEG_CALLER_SHIFT_BASE,
     LEG_CONTACT,
     LEG_CSEQ,
+    LEG_CSEQ_SHIFT_BASE,
     LEG_DESTINATION,
     LEG_END_REASON,
     LEG_ENDED,
     LEG_FLAGS,
-    LEG_GENERATED,
+    LEG_GENERATED_CSEQ,
     LEG_HAS_BYE,
     LEG_NOT_REGISTERED,
-    LEG_PREV_SHIFT,
+    LEG_PREV_CSEQ_SHIFT,
     LEG_REAL_ADDRESS,
     LEG_ROUTES,
     LEG_SDP,
-    LEG_SHIFT_BASE,
     LEG_SOCKET,
     LEG_STATE,
     LEG_STORE_SDP,
@@ -116,12 +116,12 @@ CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
 MERGED_END_LINGER_S = 5  # how long a call that ends through a merge is kept, for late messages
-NO_DUE = NEVER
+NO_NEXT_CHECK = NEVER
 RETRANSMISSION_WINDOW_MS = 32_000  # 64*T1
 # for each direction: the party's last CSeq, and the three fields of the shift (cseq_shift.py)
 CSEQ_FIELDS = (
-    (LEG_CALLER_CSEQ, LEG_GENERATED, LEG_SHIFT_BASE, LEG_PREV_SHIFT),
-    (LEG_CSEQ, LEG_CALLER_GENERATED, LEG_CALLER_SHIFT_BASE, LEG_CALLER_PREV_SHIFT),
+    (LEG_CALLER_CSEQ, LEG_GENERATED_CSEQ, LEG_CSEQ_SHIFT_BASE, LEG_PREV_CSEQ_SHIFT),
+    (LEG_CSEQ, LEG_CALLER_GENERATED_CSEQ, LEG_CALLER_SHIFT_BASE, LEG_CALLER_PREV_SHIFT),
 )
 ANSWER_FIELDS = (b"gateways", b"number", b"answered_by", b"branches")  # written with the 2xx
 TOMBSTONE_FLAGS = CDR_STARTED | CDR_WRITTEN
@@ -134,7 +134,7 @@ def make_dialog_tombstone(payload: bytes) -> bytearray:
     p[AT_LEGS] = 0
     p[AT_PROFILES] = 0
     put_u32(p, AT_LENGTH, HEADER_BYTES)
-    put_u32(p, AT_DUE, NO_DUE)
+    put_u32(p, AT_NEXT_CHECK, NO_NEXT_CHECK)
     put_u32(p, AT_FLAGS, get_u32(p, AT_FLAGS) | TOMBSTONE_FLAGS)
     for field in range(STRING_COUNT):
         put_u16(p, AT_LENGTHS + 2 * field, 0)
@@ -165,16 +165,16 @@ def is_peer_record_newer(theirs: bytes, ours: bytes) -> bool:
     better = compare_outcomes(theirs, ours)
     if better:
         return better > 0
-    left = progress_rank(theirs)
-    right = progress_rank(ours)
+    left = cdr_progress_rank(theirs)
+    right = cdr_progress_rank(ours)
     if left != right:
         return left > right
     left = get_u64(theirs, AT_VERSION)
     right = get_u64(ours, AT_VERSION)
     if left != right:
         return left > right
-    left = get_u16(theirs, AT_OWNER)
-    right = get_u16(ours, AT_OWNER)
+    left = get_u16(theirs, AT_OWNER_NODE)
+    right = get_u16(ours, AT_OWNER_NODE)
     if left != right:
         return left > right
     return theirs > ours
@@ -191,27 +191,27 @@ def _is_same_call(theirs: bytes, ours: bytes) -> bool:
 def _is_answer_of_same_invite(answered: bytes, other: bytes) -> bool:
     """Return True if two nodes have each routed a copy of one INVITE, and one saw it answered."""
     p, q = answered, other
-    if not get_u64(p, AT_ANSWERED) or get_u64(q, AT_ANSWERED) or not get_u32(p, AT_BRANCH):
+    if not get_u64(p, AT_ANSWERED) or get_u64(q, AT_ANSWERED) or not get_u32(p, AT_BRANCH_HASH):
         return False
     return (
         get_u16(p, AT_NODE) != get_u16(q, AT_NODE)
-        and get_u32(p, AT_BRANCH) == get_u32(q, AT_BRANCH)
+        and get_u32(p, AT_BRANCH_HASH) == get_u32(q, AT_BRANCH_HASH)
         and get_u32(p, AT_INVITE_CSEQ) == get_u32(q, AT_INVITE_CSEQ)
         and get_u64(q, AT_CREATED) < get_u64(p, AT_CREATED) + RETRANSMISSION_WINDOW_MS
     )
 
 
-def progress_rank(payload: bytes) -> int:
+def cdr_progress_rank(payload: bytes) -> int:
     """Return 2 if a call's CDR is written, 1 if it is being written, and otherwise 0."""
     flags = get_u32(payload, AT_FLAGS)
     return 2 if flags & CDR_WRITTEN else 1 if flags & CDR_STARTED else 0
 
 
 def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
-    """Add to a record what only the node that saw the 2xx has stored with it.
+    """Copy the details of a call's 2xx from the discarded replica `loser` into the kept `winner`.
 
-    The other node may have taken the answer from the ACK, and have the higher version. If both have
-    a time for the answer, the earlier one counts, because the later is that of a retransmission.
+    The winning node may have seen only the ACK and still have the higher version. If both records
+    have an answer time, the earlier one is used, because the later is that of a retransmission.
     """
     w, p = winner, loser
     if not (get_u64(w, AT_ANSWERED) and get_u64(p, AT_ANSWERED) and w[AT_LEGS] and p[AT_LEGS]):
@@ -233,32 +233,44 @@ def _add_answer_details(winner: bytes, loser: bytes) -> bytes:
     return winner
 
 
-def _with_earlier_answer(winner: bytes, leg: int, loser: bytes, at: int) -> bytes:
-    """Return `winner` with the answer time of the leg at `at` in `loser`, if that is earlier."""
-    theirs = steady_time(loser, at + LEG_ANSWERED, ANSWER_STEP)
-    if theirs >= steady_time(winner, leg + LEG_ANSWERED, ANSWER_STEP):
+def _with_earlier_answer(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bytes:
+    """Return the merged record `winner` with the earlier of two replicas' answer times for a leg.
+
+    `leg` and `loser_leg` are the leg's offsets in `winner` and in the discarded replica `loser`.
+    """
+    theirs = steady_time(loser, loser_leg + LEG_ANSWERED, ANSWER_STEP_FIELD)
+    if theirs >= steady_time(winner, leg + LEG_ANSWERED, ANSWER_STEP_FIELD):
         return winner
-    is_given_up = loser[at + LEG_STATE] == DELETED and not loser[at + LEG_FLAGS] & LEG_HAS_BYE
-    if is_given_up and get_u64(loser, at + LEG_ENDED) < get_u64(winner, leg + LEG_ANSWERED):
+    is_given_up = (
+        loser[loser_leg + LEG_STATE] == DELETED and not loser[loser_leg + LEG_FLAGS] & LEG_HAS_BYE
+    )
+    if is_given_up and get_u64(loser, loser_leg + LEG_ENDED) < get_u64(winner, leg + LEG_ANSWERED):
         return winner  # a new answer has revived the call
     draft = mutable_copy(winner)
-    put_u64(draft, leg + LEG_ANSWERED, get_u64(loser, at + LEG_ANSWERED))
+    put_u64(draft, leg + LEG_ANSWERED, get_u64(loser, loser_leg + LEG_ANSWERED))
     if get_u64(winner, AT_ANSWERED) != get_u64(winner, leg + LEG_ANSWERED):
         return frozen_copy(draft)
-    put_u64(draft, AT_ANSWERED, get_u64(loser, at + LEG_ANSWERED))
-    return copy_with_extension(frozen_copy(draft), ANSWER_STEP, read_extension(loser, ANSWER_STEP))
+    put_u64(draft, AT_ANSWERED, get_u64(loser, loser_leg + LEG_ANSWERED))
+    return copy_with_extension(
+        frozen_copy(draft), ANSWER_STEP_FIELD, read_extension(loser, ANSWER_STEP_FIELD)
+    )
 
 
-def _copy_answer_details(winner: bytes, leg: int, loser: bytes, at: int) -> bytes:
-    """Return `winner` with the details of the 2xx that answered the leg at `at` in `loser`."""
+def _copy_answer_details(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bytes:
+    """Return the merged record `winner` with a leg's 2xx details from the discarded replica.
+
+    `leg` and `loser_leg` are the leg's offsets in `winner` and in the discarded replica `loser`.
+    """
     for field in (LEG_CONTACT, LEG_ROUTES, LEG_SOCKET, LEG_DESTINATION, LEG_REAL_ADDRESS, LEG_SDP):
         if field == LEG_ROUTES or not read_leg_string(winner, leg, field):
-            winner = copy_with_leg_string(winner, leg, field, read_leg_string(loser, at, field))
+            winner = copy_with_leg_string(
+                winner, leg, field, read_leg_string(loser, loser_leg, field)
+            )
     for name in ANSWER_FIELDS:
         winner = copy_with_extension(winner, name, read_extension(loser, name))
     draft = mutable_copy(winner)
     draft[leg + LEG_FLAGS] &= ~LEG_WITHOUT_2XX
-    draft[leg + LEG_FLAGS] |= loser[at + LEG_FLAGS] & (LEG_NOT_REGISTERED | LEG_STORE_SDP)
+    draft[leg + LEG_FLAGS] |= loser[loser_leg + LEG_FLAGS] & (LEG_NOT_REGISTERED | LEG_STORE_SDP)
     return frozen_copy(draft)
 
 
@@ -272,7 +284,7 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
     p = loser
     if winner[AT_STATE] == DELETED or p[AT_LEGS] == 0 or not _is_same_call(winner, loser):
         return winner
-    if get_u32(p, AT_FLAGS) & ENDED_CUT_OFF:
+    if get_u32(p, AT_FLAGS) & ENDED_WHILE_ISOLATED:
         return winner
     winner = _add_hung_up_legs(winner, loser)
     w = winner
@@ -283,7 +295,7 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
         if leg >= 0:
             is_further = (
                 p[at + LEG_STATE] >= CONFIRMED or p[at + LEG_FLAGS] & LEG_HAS_BYE != 0
-            ) and _is_leg_further(w, leg, p, at)
+            ) and _has_later_leg_state(w, leg, p, at)
             if is_further or _has_higher_cseq(w, leg, p, at):
                 if draft is None:
                     draft = mutable_copy(winner)
@@ -298,31 +310,39 @@ def _merge_leg_progress(winner: bytes, loser: bytes) -> bytes:
         return frozen_copy(draft)
     if get_u64(p, AT_ANSWERED):
         put_u32(draft, AT_FLAGS, get_u32(w, AT_FLAGS) | get_u32(p, AT_FLAGS) & END_INFERRED)
-    return copy_with_extension(frozen_copy(draft), END_STEP, read_extension(loser, END_STEP))
+    return copy_with_extension(
+        frozen_copy(draft), END_STEP_FIELD, read_extension(loser, END_STEP_FIELD)
+    )
 
 
-def _has_higher_cseq(w: bytes, leg: int, p: bytes, at: int) -> bool:
-    """Return True if the leg at `at` in `p` has seen a higher CSeq than that at `leg` in `w`."""
+def _has_higher_cseq(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bool:
+    """Return True if a leg has a higher CSeq in the discarded replica than in the one that is kept.
+
+    `leg` is the leg's offset in the kept record `winner`, and `loser_leg` its offset in `loser`.
+    """
     field = LEG_CSEQ
-    while field <= LEG_CALLER_GENERATED:
-        if get_u32(p, at + field) > get_u32(w, leg + field):
+    while field <= LEG_CALLER_GENERATED_CSEQ:
+        if get_u32(loser, loser_leg + field) > get_u32(winner, leg + field):
             return True
         field += 4
     return False
 
 
-def _copy_higher_cseqs(draft: bytearray, leg: int, p: bytes, at: int) -> int:
-    """Raise a leg's CSeq numbers to those of another copy, so that no number is used twice.
+def _copy_higher_cseqs(draft: bytearray, leg: int, loser: bytes, loser_leg: int) -> int:
+    """Raise a leg's CSeq numbers to those in another node's replica, so that none is used twice.
 
-    During a split both nodes ping, and only one of them sees each request of the parties.
+    During a network partition both nodes send pings, and each request from a party reaches only one
+    node.
     """
     for last, generated, base, previous in CSEQ_FIELDS:
-        put_u32(draft, leg + last, max(get_u32(draft, leg + last), get_u32(p, at + last)))
-        ours, theirs = get_u32(draft, leg + generated), get_u32(p, at + generated)
-        shifts = ours - get_u32(draft, leg + base), theirs - get_u32(p, at + base)
+        put_u32(
+            draft, leg + last, max(get_u32(draft, leg + last), get_u32(loser, loser_leg + last))
+        )
+        ours, theirs = get_u32(draft, leg + generated), get_u32(loser, loser_leg + generated)
+        shifts = ours - get_u32(draft, leg + base), theirs - get_u32(loser, loser_leg + base)
         if (shifts[1], theirs) > (shifts[0], ours):
             for field in (generated, base, previous):
-                put_u32(draft, leg + field, get_u32(p, at + field))
+                put_u32(draft, leg + field, get_u32(loser, loser_leg + field))
     return 0
 
 
@@ -357,32 +377,37 @@ def _add_hung_up_legs(winner: bytes, loser: bytes) -> bytes:
     return winner
 
 
-def _is_leg_further(w: bytes, leg: int, p: bytes, at: int) -> bool:
+def _has_later_leg_state(winner: bytes, leg: int, loser: bytes, loser_leg: int) -> bool:
     """Return True if another copy of a dialog record has a later state for a callee leg.
 
-    `w` is the record that wins the merge and `p` the other copy; `leg` and `at` are the leg's
-    offsets in them. A leg that has seen a BYE stays ended. Otherwise the state after the later
-    answer wins.
+    `winner` is the record that wins the merge and `loser` the other copy; `leg` and `loser_leg` are
+    the leg's offsets in them. A leg that has seen a BYE stays ended. Otherwise the state after the
+    later answer wins.
     """
-    state = w[leg + LEG_STATE]
+    state = winner[leg + LEG_STATE]
     if state == EARLY:
-        return (p[at + LEG_FLAGS] & ~w[leg + LEG_FLAGS] & LEG_HAS_BYE) != 0
+        return (loser[loser_leg + LEG_FLAGS] & ~winner[leg + LEG_FLAGS] & LEG_HAS_BYE) != 0
     if state not in (CONFIRMED_NA, CONFIRMED):
         return False
-    if p[at + LEG_FLAGS] & LEG_HAS_BYE and p[at + LEG_STATE] in (EARLY, DELETED):
+    if loser[loser_leg + LEG_FLAGS] & LEG_HAS_BYE and loser[loser_leg + LEG_STATE] in (
+        EARLY,
+        DELETED,
+    ):
         return True  # if the leg is early, that node saw the BYE but not the 2xx
-    answered = get_u64(p, at + LEG_ANSWERED)
-    return p[at + LEG_STATE] > state and 0 < get_u64(w, leg + LEG_ANSWERED) <= answered
+    answered = get_u64(loser, loser_leg + LEG_ANSWERED)
+    return (
+        loser[loser_leg + LEG_STATE] > state and 0 < get_u64(winner, leg + LEG_ANSWERED) <= answered
+    )
 
 
-def _copy_leg_progress(draft: bytearray, leg: int, p: bytes, at: int) -> int:
-    """Copy a leg's state, BYE flag, end time and end reason from record `p` into `draft`."""
-    state = p[at + LEG_STATE]
+def _copy_leg_progress(draft: bytearray, leg: int, loser: bytes, loser_leg: int) -> int:
+    """Copy a leg's state, BYE flag, end time and end reason from record `loser` into `draft`."""
+    state = loser[loser_leg + LEG_STATE]
     if draft[leg + LEG_STATE] != EARLY:  # an early leg still waits for its 2xx
         draft[leg + LEG_STATE] = DELETED if state == EARLY else state
-    draft[leg + LEG_FLAGS] |= p[at + LEG_FLAGS] & LEG_HAS_BYE
-    put_u64(draft, leg + LEG_ENDED, get_u64(p, at + LEG_ENDED))
-    put_u16(draft, leg + LEG_END_REASON, get_u16(p, at + LEG_END_REASON))
+    draft[leg + LEG_FLAGS] |= loser[loser_leg + LEG_FLAGS] & LEG_HAS_BYE
+    put_u64(draft, leg + LEG_ENDED, get_u64(loser, loser_leg + LEG_ENDED))
+    put_u16(draft, leg + LEG_END_REASON, get_u16(loser, loser_leg + LEG_END_REASON))
     return 0
 
 
@@ -409,7 +434,7 @@ def _derive_state_from_legs(draft: bytearray) -> int:
         return 0
     ended_ms, reason = get_u64(p, last + LEG_ENDED), get_u16(p, last + LEG_END_REASON)
     end_all_legs(draft, reason, ended_ms)
-    put_u32(draft, AT_DUE, ended_ms // 1000 + MERGED_END_LINGER_S)
+    put_u32(draft, AT_NEXT_CHECK, ended_ms // 1000 + MERGED_END_LINGER_S)
     return 0
 
 
@@ -424,7 +449,7 @@ class DialogCodec(RecordCodec):
         """Return True if `body` is a valid dialog record or a header-only tombstone."""
         if not is_valid_dialog_record(body) or get_u64(body, AT_VERSION) == 0:
             return False
-        if get_u16(body, AT_OWNER) == 0 or get_u16(body, AT_NODE) == 0:
+        if get_u16(body, AT_OWNER_NODE) == 0 or get_u16(body, AT_NODE) == 0:
             return False
         flags = get_u32(body, AT_FLAGS)
         if flags & CDR_WRITTEN:
@@ -445,7 +470,7 @@ class DialogCodec(RecordCodec):
         """
         told = crc32(body)
         version = get_u64(body, AT_VERSION)
-        stamp = mix64(mix64(version ^ told) ^ get_u16(body, AT_OWNER) ^ told)
+        stamp = mix64(mix64(version ^ told) ^ get_u16(body, AT_OWNER_NODE) ^ told)
         ended = body[AT_STATE] == DELETED
         self.live_fingerprint = 0 if ended else stamp
         self.dead_fingerprint = stamp if ended else 0

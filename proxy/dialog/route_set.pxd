@@ -5,7 +5,7 @@ from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 
 cdef int CONTACT, RECORD_ROUTE
-cdef Py_ssize_t COOKIE_BYTES, DIALOG_CONTACT_BYTES, DIALOG_ROUTES_BYTES
+cdef Py_ssize_t COOKIE_PARAM_BYTES, DIALOG_CONTACT_BYTES, DIALOG_ROUTES_BYTES
 cdef bytes DID_PARAMETER
 
 @cython.locals(index=int, data=bytes, start=int, end=int, uri=bytes)

@@ -13,7 +13,7 @@ if not cython.compiled:
     from proxy.sip.grammar import URI, find_byte, slice_bytes, slice_equals, span_uri
 
 # length of the last parameter of our Record-Route URI
-COOKIE_BYTES = len(";k=0123456789abcdef")
+COOKIE_PARAM_BYTES = len(";k=0123456789abcdef")
 DID_PARAMETER = b";did="
 
 
@@ -82,7 +82,7 @@ def _is_own_record_route(response: Message, first: int, did: bytes) -> bool:
     """
     data = response.data
     start = response.value_start[first]
-    end = find_byte(data, start, response.value_end[first], ord(">")) - COOKIE_BYTES
+    end = find_byte(data, start, response.value_end[first], ord(">")) - COOKIE_PARAM_BYTES
     at = start + 1  # flow tokens may stand between the dialog ID and the cookie
     return at < end and data[start] == ord("<") and DID_PARAMETER + did in data[at:end]
 

@@ -39,7 +39,7 @@ Row = dict[str, Any]
 VARS_PREFIX: Final = b"_v#1#"  # prefix of `vars` in a row written by sipherd
 LEGACY_VARS_PREFIX: Final = b"_v#"  # the prefix used by version 0.1.0
 VERSION_VARIABLE: Final = b"_v"
-HEX: Final = b"0123456789abcdefABCDEF"
+HEX_DIGITS: Final = b"0123456789abcdefABCDEF"
 RECORD_VARIABLE: Final = b"_sipherd"
 # extra headers for a BYE; not accepted from the database, which others can write
 END_HEADERS: Final = b"end_headers"
@@ -49,24 +49,24 @@ RESERVED_VARIABLES: Final = OPENSIPS_VARIABLES | {
     OPENSIPS_DATA_VARIABLE,
 }
 NOT_IMPORTED_VARIABLES: Final = RESERVED_VARIABLES | {END_HEADERS}
-VARS_BYTES: Final = 65_535  # capacity of a BLOB column
-U32: Final = 0xFFFF_FFFF
+MAX_VARS_COLUMN_BYTES: Final = 65_535  # capacity of a BLOB column
+U32_MAX: Final = 0xFFFF_FFFF
 STORED_STATES: Final = (DialogState.CONFIRMED_NA, DialogState.CONFIRMED)
-FLAGS: Final = {  # OpenSIPS' bit in the `flags` column -> our flag
+FLAG_BY_OPENSIPS_BIT: Final = {  # OpenSIPS' bit in the `flags` column -> our flag
     1 << 3: at.BYE_ON_TIMEOUT,
     1 << 5: at.PING_CALLER,
     1 << 6: at.PING_CALLEE,
     1 << 11: at.REINVITE_PING_CALLER,
     1 << 12: at.REINVITE_PING_CALLEE,
-    1 << 15: at.END_ON_RACE,
+    1 << 15: at.END_ON_CANCEL_RACE,
     1 << 16: at.CANCELLED,
-    1 << 17: at.RACE,
+    1 << 17: at.CANCEL_RACE,
 }
-ALL_FLAGS: Final = sum(FLAGS.values())
+ALL_FLAGS: Final = sum(FLAG_BY_OPENSIPS_BIT.values())
 # OpenSIPS' flags for "started" and "SDP seen". Without them it looks for SDP in the response to a
 # BYE, for a call that it has just deleted.
 OPENSIPS_REQUIRED_FLAGS: Final = 1 << 4 | 1 << 13 | 1 << 14
-KNOWN_OPENSIPS_FLAGS: Final = sum(FLAGS) | OPENSIPS_REQUIRED_FLAGS
+KNOWN_OPENSIPS_FLAGS: Final = sum(FLAG_BY_OPENSIPS_BIT) | OPENSIPS_REQUIRED_FLAGS
 OPENSIPS_REINVITE_PING: Final = 1 << 11 | 1 << 12
 REINVITE_PING_FLAGS: Final = at.REINVITE_PING_CALLER | at.REINVITE_PING_CALLEE
 COLUMN_WIDTHS: Final = {
@@ -116,14 +116,14 @@ def dialog_row(record: DialogRecord) -> Row:
         "caller_sock": _truncate_to_column("caller_sock", to_opensips_socket(record.caller.socket)),
         "callee_sock": _truncate_to_column("callee_sock", to_opensips_socket(leg.socket)),
         "state": int(record.state),
-        "start_time": (record.answered_ms or record.created_ms) // 1_000 & U32,
+        "start_time": (record.answered_ms or record.created_ms) // 1_000 & U32_MAX,
         "timeout": record.timeout_at,
         "vars": _encode_vars(record),
         "profiles": _truncate_to_column("profiles", encode_opensips_list(record.profiles)) or None,
         "script_flags": None,
         "module_flags": 0,
         "flags": OPENSIPS_REQUIRED_FLAGS
-        | sum(theirs for theirs, ours in FLAGS.items() if record.flags & ours),
+        | sum(theirs for theirs, ours in FLAG_BY_OPENSIPS_BIT.items() if record.flags & ours),
         "rt_on_answer": None,
         "rt_on_timeout": None,
         "rt_on_hangup": None,
@@ -149,10 +149,10 @@ def read_row_version(row: Mapping[str, Any]) -> int:
 
     The result is 0 if the column does not start with one, because another program wrote the row.
     """
-    blob = _bytes(row["vars"])
+    blob = _column_bytes(row["vars"])
     for mark in (VARS_PREFIX, LEGACY_VARS_PREFIX):
         digits = blob[len(mark) : len(mark) + 16]
-        if blob.startswith(mark) and len(digits) == 16 and not digits.strip(HEX):
+        if blob.startswith(mark) and len(digits) == 16 and not digits.strip(HEX_DIGITS):
             return int(digits, 16)
     return 0
 
@@ -163,41 +163,42 @@ def read_row_base_version(row: Mapping[str, Any]) -> int:
 
     The version is searched anywhere in the `vars` column. The result is 0 if it was removed.
     """
-    digits = dict(parse_opensips_list(_bytes(row["vars"]))).get(VERSION_VARIABLE, b"")
-    return 0 if len(digits) != 16 or digits.strip(HEX) else int(digits, 16)
+    digits = dict(parse_opensips_list(_column_bytes(row["vars"]))).get(VERSION_VARIABLE, b"")
+    return 0 if len(digits) != 16 or digits.strip(HEX_DIGITS) else int(digits, 16)
 
 
 def dialog_record_from_row(
-    row: Mapping[str, Any], known: DialogRecord | None = None
+    row: Mapping[str, Any], local_record: DialogRecord | None = None
 ) -> DialogRecord:
     """Return the dialog record for a row written by sipherd or OpenSIPS.
 
-    The record's version is 0 if another program has changed the row. `known` is this node's current
-    record, needed because OpenSIPS sometimes empties `vars` and `profiles`. Raise `CorruptRecord`
-    if the row is not a valid dialog or contains text that is unsafe in a SIP message.
+    The record's version is 0 if another program has changed the row. `local_record` is this node's
+    current record, needed because OpenSIPS sometimes empties `vars` and `profiles`. Raise
+    `CorruptRecord` if the row is not a valid dialog or contains text that is unsafe in a SIP
+    message.
     """
-    listed = list(parse_opensips_typed_list(_bytes(row["vars"])))
+    listed = list(parse_opensips_typed_list(_column_bytes(row["vars"])))
     texts = {name: value for name, _, value in listed}
     record = _decode_embedded_record(texts.get(RECORD_VARIABLE, b""))
     wrote = record is not None
     if record is None:
-        record = _record_from_opensips_row(row, texts) if known is None else known
-    said: Mapping[str, Any] = dialog_row(record) if wrote or known else {}
+        record = _record_from_opensips_row(row, texts) if local_record is None else local_record
+    said: Mapping[str, Any] = dialog_row(record) if wrote or local_record else {}
     before = encode(record) if wrote else b""
-    is_emptied = record is known and not listed
+    is_emptied = record is local_record and not listed
     leg = _main_leg(record)
     for column, take in _COLUMN_READERS.items():
         value, expected = row[column], said.get(column, "\0")
         if is_emptied and column == "profiles":
             continue
-        if _comparable_text(value) not in (_comparable_text(expected), _ascii(expected)):
+        if _comparable_text(value) not in (_comparable_text(expected), _to_ascii(expected)):
             take(record, leg, value)
     if not is_emptied:
         variables = {
             name: value for name, value in texts.items() if name not in NOT_IMPORTED_VARIABLES
         }
         if kept := extract_opensips_data(
-            row, KNOWN_OPENSIPS_FLAGS, listed, _bytes(row["profiles"])
+            row, KNOWN_OPENSIPS_FLAGS, listed, _column_bytes(row["profiles"])
         ):
             variables[OPENSIPS_DATA_VARIABLE] = kept
         variables = _limit_variables(variables.items())
@@ -219,25 +220,27 @@ def _decode_embedded_record(text: bytes) -> DialogRecord | None:
 
 
 def _record_from_opensips_row(row: Mapping[str, Any], texts: Mapping[bytes, bytes]) -> DialogRecord:
-    call_id, tag, to_tag = (_bytes(row[name]) for name in ("callid", "from_tag", "to_tag"))
+    call_id, tag, to_tag = (_column_bytes(row[name]) for name in ("callid", "from_tag", "to_tag"))
     if not call_id or not tag or not to_tag:
         raise CorruptRecord("a row of dialog has no Call-ID or tag")
-    started = _number(row["start_time"]) * 1_000
+    started = _column_int(row["start_time"]) * 1_000
     record = DialogRecord(
         key=call_id + b"\0" + tag,
-        dialog_id_number=at.OPENSIPS_DID_BIT | _number(row["dlg_id"], at.OPENSIPS_DID_BIT - 1),
+        dialog_id_number=at.OPENSIPS_DID_BIT | _column_int(row["dlg_id"], at.OPENSIPS_DID_BIT - 1),
         created_ms=started,
         answered_ms=started,
-        from_uri=_bytes(row["from_uri"])[: bounds.DIALOG_URI_BYTES],
-        to_uri=_bytes(row["to_uri"])[: bounds.DIALOG_URI_BYTES],
-        mangled_from_uri=_bytes(row["mangled_from_uri"])[: bounds.DIALOG_URI_BYTES],
-        mangled_to_uri=_bytes(row["mangled_to_uri"])[: bounds.DIALOG_URI_BYTES],
-        caller=Leg(tag=tag, socket=from_opensips_socket(_bytes(row["caller_sock"]))),
+        from_uri=_column_bytes(row["from_uri"])[: bounds.DIALOG_URI_BYTES],
+        to_uri=_column_bytes(row["to_uri"])[: bounds.DIALOG_URI_BYTES],
+        mangled_from_uri=_column_bytes(row["mangled_from_uri"])[: bounds.DIALOG_URI_BYTES],
+        mangled_to_uri=_column_bytes(row["mangled_to_uri"])[: bounds.DIALOG_URI_BYTES],
+        caller=Leg(tag=tag, socket=from_opensips_socket(_column_bytes(row["caller_sock"]))),
     )
     leg = Leg(
-        tag=to_tag, socket=from_opensips_socket(_bytes(row["callee_sock"])), answered_at_ms=started
+        tag=to_tag,
+        socket=from_opensips_socket(_column_bytes(row["callee_sock"])),
+        answered_at_ms=started,
     )
-    if _number(row["flags"]) & OPENSIPS_REINVITE_PING:
+    if _column_int(row["flags"]) & OPENSIPS_REINVITE_PING:
         for side, name in zip((record.caller, leg), SDP_VARIABLES, strict=True):
             side.sdp = (
                 texts.get(name, b"")
@@ -249,49 +252,51 @@ def _record_from_opensips_row(row: Mapping[str, Any], texts: Mapping[bytes, byte
 
 
 def _read_state(record: DialogRecord, leg: Leg, value: Any) -> None:
-    record.state = leg.state = _number(value)
+    record.state = leg.state = _column_int(value)
 
 
 def _read_timeout(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    record.timeout_at = _number(value) or 1  # 0 would mean no timeout
+    record.timeout_at = _column_int(value) or 1  # 0 would mean no timeout
     record.lifetime_s = max(record.timeout_at - record.answered_ms // 1_000, 1)
 
 
 def _read_caller_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.cseq = _number(value, bounds.MAX_CSEQ)
+    leg.cseq = _column_int(value, bounds.MAX_CSEQ)
 
 
 def _read_callee_cseq(record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.caller_cseq = _number(value, bounds.MAX_CSEQ)
+    leg.caller_cseq = _column_int(value, bounds.MAX_CSEQ)
     record.invite_cseq = record.invite_cseq or leg.caller_cseq
 
 
 def _read_caller_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.caller_generated_cseq = _number(value, bounds.MAX_CSEQ)
+    leg.caller_generated_cseq = _column_int(value, bounds.MAX_CSEQ)
 
 
 def _read_callee_ping_cseq(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.generated_cseq = _number(value, bounds.MAX_CSEQ)
+    leg.generated_cseq = _column_int(value, bounds.MAX_CSEQ)
 
 
 def _read_caller_routes(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    record.caller.route_set = _bytes(value)
+    record.caller.route_set = _column_bytes(value)
 
 
 def _read_callee_routes(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.route_set = _bytes(value)
+    leg.route_set = _column_bytes(value)
 
 
 def _read_caller_contact(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    record.caller.contact = _uri(value)
+    record.caller.contact = _column_uri(value)
 
 
 def _read_callee_contact(_record: DialogRecord, leg: Leg, value: Any) -> None:
-    leg.contact = _uri(value)
+    leg.contact = _column_uri(value)
 
 
 def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    pairs = [(name.partition(b"/")[0], each) for name, each in parse_opensips_list(_bytes(value))]
+    pairs = [
+        (name.partition(b"/")[0], each) for name, each in parse_opensips_list(_column_bytes(value))
+    ]
     record.profiles = [
         (name, each)
         for name, each in dict.fromkeys(pairs)
@@ -300,9 +305,9 @@ def _read_profiles(record: DialogRecord, _leg: Leg, value: Any) -> None:
 
 
 def _read_flags(record: DialogRecord, _leg: Leg, value: Any) -> None:
-    theirs = _number(value)
+    theirs = _column_int(value)
     record.flags &= ~ALL_FLAGS
-    record.flags |= sum(ours for bit, ours in FLAGS.items() if theirs & bit)
+    record.flags |= sum(ours for bit, ours in FLAG_BY_OPENSIPS_BIT.items() if theirs & bit)
 
 
 _COLUMN_READERS: Final[dict[str, Callable[[DialogRecord, Leg, Any], None]]] = {
@@ -339,9 +344,9 @@ def _encode_vars(record: DialogRecord) -> bytes:
     )
     # Only a peer can continue a call in setup, and its branch state holds the whole INVITE.
     payload = copy_with_extension(encode(record), b"branches", b"")
-    room = (VARS_BYTES - len(mark) - len(variables) - len(RECORD_VARIABLE) - 16) // 4 * 3 - len(
-        record.key
-    )
+    room = (
+        MAX_VARS_COLUMN_BYTES - len(mark) - len(variables) - len(RECORD_VARIABLE) - 16
+    ) // 4 * 3 - len(record.key)
     if len(payload) > room:
         payload = encode(_trimmed_copy(record, payload))
     if len(payload) > room:
@@ -397,23 +402,23 @@ def _comparable_text(value: Any) -> str:
     return "" if value is None else str(value).rstrip(" ")
 
 
-def _ascii(value: Any) -> str:
+def _to_ascii(value: Any) -> str:
     return _comparable_text(value).encode("ascii", "replace").decode()
 
 
-def _bytes(value: Any) -> bytes:
+def _column_bytes(value: Any) -> bytes:
     if value is None:
         return b""
     return bytes(value) if isinstance(value, bytes) else str(value).encode("utf-8", "replace")
 
 
-def _number(value: Any, most: int = U32) -> int:
+def _column_int(value: Any, maximum: int = U32_MAX) -> int:
     try:
-        return min(max(int(value or 0), 0), most)
+        return min(max(int(value or 0), 0), maximum)
     except (ValueError, OverflowError, TypeError):
         return 0
 
 
-def _uri(value: Any) -> bytes:
-    uri = _bytes(value)
+def _column_uri(value: Any) -> bytes:
+    uri = _column_bytes(value)
     return uri[1:].partition(b">")[0] if uri.startswith(b"<") else uri

@@ -13,7 +13,7 @@ from proxy.dialog.bridge import is_party_present
 from proxy.dialog.decoded import DialogRecord
 from proxy.shm.named_values import decode_pairs, encode_pairs
 
-SIDES: Final = {b"caller": True, b"callee": False}
+IS_CALLER_BY_PARTY_NAME: Final = {b"caller": True, b"callee": False}
 EXPIRY_MARGIN_S: Final = 32  # an unrefreshed session is ended this long before it expires (§10)
 
 
@@ -31,13 +31,13 @@ class SessionTimer(NamedTuple):
             return self.refreshed_at + self.interval_s // 2
         return self.refreshed_at + self.interval_s - min(EXPIRY_MARGIN_S, self.interval_s // 3)
 
-    def session_expires_line(self, ours: bytes, theirs: bytes) -> bytes:
+    def session_expires_line(self, our_role: bytes, remote_role: bytes) -> bytes:
         """Return the Session-Expires header line.
 
-        Its `refresher` parameter is `ours` if this server refreshes, otherwise `theirs`.
+        Its `refresher` parameter is `our_role` if this server refreshes, otherwise `remote_role`.
         """
-        who = ours if self.refresh_method else theirs
-        return b"Session-Expires: %d;refresher=%b\r\n" % (self.interval_s, who)
+        refresher = our_role if self.refresh_method else remote_role
+        return b"Session-Expires: %d;refresher=%b\r\n" % (self.interval_s, refresher)
 
     def encode(self) -> bytes:
         """Serialize the timer for the dialog record."""
@@ -55,13 +55,20 @@ def decode_session_timer(text: bytes) -> SessionTimer:
 
 def decode_session_timers(text: bytes) -> SessionTimersByLeg:
     """Parse the session timers of both legs from a dialog record's field."""
-    return {SIDES[side]: decode_session_timer(value) for side, value in decode_pairs(text)}
+    return {
+        IS_CALLER_BY_PARTY_NAME[side]: decode_session_timer(value)
+        for side, value in decode_pairs(text)
+    }
 
 
 def encode_session_timers(timers: SessionTimersByLeg) -> bytes:
     """Serialize the session timers of both legs for a dialog record."""
     return encode_pairs(
-        [(side, timers[own].encode()) for side, own in SIDES.items() if own in timers]
+        [
+            (side, timers[own].encode())
+            for side, own in IS_CALLER_BY_PARTY_NAME.items()
+            if own in timers
+        ]
     )
 
 
@@ -71,17 +78,19 @@ def active_session_timers(record: DialogRecord) -> SessionTimersByLeg:
     return {side: timer for side, timer in timers.items() if is_party_present(record, side)}
 
 
-def record_session_refresh(record: DialogRecord, to_caller: bool, now: int, soon: int = 0) -> bool:
+def record_session_refresh(
+    record: DialogRecord, to_caller: bool, now: int, retry_after_s: int = 0
+) -> bool:
     """Record that this server refreshes the session with the caller (`to_caller`) or the callee.
 
-    Return False if that leg has no session timer. If `soon` is set, the next refresh is scheduled
-    that many seconds from now instead, to retry after glare.
+    Return False if that leg has no session timer. If `retry_after_s` is set, the next refresh is
+    scheduled that many seconds from now instead, to retry after glare.
     """
     timers = decode_session_timers(record.session_timers)
     timer = timers.get(to_caller)
     if timer is None:
         return False
-    since = now + soon - timer.interval_s // 2 if soon else now
+    since = now + retry_after_s - timer.interval_s // 2 if retry_after_s else now
     timers[to_caller] = timer._replace(refreshed_at=since)
     record.session_timers = encode_session_timers(timers)
     return True

@@ -71,74 +71,74 @@ END_REASON_TEXTS: dict[EndReason, str] = {
 }
 
 IGNORE = None
-_S, _E = DialogState, DialogEvent
+_State, _Event = DialogState, DialogEvent
 
-TABLE: dict[DialogState, dict[DialogEvent, DialogState | None]] = {
-    _S.UNCONFIRMED: {
-        _E.PROVISIONAL: _S.EARLY,
-        _E.SUCCESS: _S.CONFIRMED_NA,
-        _E.SUCCESS_AFTER_BYE: _S.CONFIRMED_NA,  # the callee answered despite the BYE
-        _E.ACK: IGNORE,
-        _E.BYE: IGNORE,  # recorded as a leg flag
-        _E.REQUEST: IGNORE,
-        _E.CANCEL: IGNORE,  # the 487 ends the dialog, not the CANCEL
-        _E.FAILURE: _S.DELETED,
-        _E.GONE: _S.DELETED,
-        _E.TIMEOUT: IGNORE,  # the lifetime starts with the answer
-        _E.TERMINATE: _S.DELETED,
+DIALOG_TRANSITIONS: dict[DialogState, dict[DialogEvent, DialogState | None]] = {
+    _State.UNCONFIRMED: {
+        _Event.PROVISIONAL: _State.EARLY,
+        _Event.SUCCESS: _State.CONFIRMED_NA,
+        _Event.SUCCESS_AFTER_BYE: _State.CONFIRMED_NA,  # the callee answered despite the BYE
+        _Event.ACK: IGNORE,
+        _Event.BYE: IGNORE,  # recorded as a leg flag
+        _Event.REQUEST: IGNORE,
+        _Event.CANCEL: IGNORE,  # the 487 ends the dialog, not the CANCEL
+        _Event.FAILURE: _State.DELETED,
+        _Event.GONE: _State.DELETED,
+        _Event.TIMEOUT: IGNORE,  # the lifetime starts with the answer
+        _Event.TERMINATE: _State.DELETED,
     },
-    _S.EARLY: {
-        _E.PROVISIONAL: _S.EARLY,
-        _E.SUCCESS: _S.CONFIRMED_NA,
-        _E.SUCCESS_AFTER_BYE: _S.CONFIRMED_NA,
-        _E.ACK: IGNORE,
-        _E.BYE: IGNORE,  # allowed by RFC 3261 §15; recorded as a leg flag
-        _E.REQUEST: IGNORE,
-        _E.CANCEL: IGNORE,
-        _E.FAILURE: _S.DELETED,
-        _E.GONE: _S.DELETED,
-        _E.TIMEOUT: IGNORE,
-        _E.TERMINATE: _S.DELETED,
+    _State.EARLY: {
+        _Event.PROVISIONAL: _State.EARLY,
+        _Event.SUCCESS: _State.CONFIRMED_NA,
+        _Event.SUCCESS_AFTER_BYE: _State.CONFIRMED_NA,
+        _Event.ACK: IGNORE,
+        _Event.BYE: IGNORE,  # allowed by RFC 3261 §15; recorded as a leg flag
+        _Event.REQUEST: IGNORE,
+        _Event.CANCEL: IGNORE,
+        _Event.FAILURE: _State.DELETED,
+        _Event.GONE: _State.DELETED,
+        _Event.TIMEOUT: IGNORE,
+        _Event.TERMINATE: _State.DELETED,
     },
-    _S.CONFIRMED_NA: {
-        _E.PROVISIONAL: IGNORE,
-        _E.SUCCESS: IGNORE,  # retransmitted until the ACK arrives
-        _E.SUCCESS_AFTER_BYE: IGNORE,
-        _E.ACK: _S.CONFIRMED,
-        _E.BYE: _S.DELETED,
-        _E.REQUEST: IGNORE,
-        _E.CANCEL: IGNORE,  # too late
-        _E.FAILURE: IGNORE,
-        _E.GONE: IGNORE,
-        _E.TIMEOUT: _S.DELETED,
-        _E.TERMINATE: _S.DELETED,
+    _State.CONFIRMED_NA: {
+        _Event.PROVISIONAL: IGNORE,
+        _Event.SUCCESS: IGNORE,  # retransmitted until the ACK arrives
+        _Event.SUCCESS_AFTER_BYE: IGNORE,
+        _Event.ACK: _State.CONFIRMED,
+        _Event.BYE: _State.DELETED,
+        _Event.REQUEST: IGNORE,
+        _Event.CANCEL: IGNORE,  # too late
+        _Event.FAILURE: IGNORE,
+        _Event.GONE: IGNORE,
+        _Event.TIMEOUT: _State.DELETED,
+        _Event.TERMINATE: _State.DELETED,
     },
-    _S.CONFIRMED: {
-        _E.PROVISIONAL: IGNORE,
-        _E.SUCCESS: IGNORE,
-        _E.SUCCESS_AFTER_BYE: IGNORE,
-        _E.ACK: IGNORE,
-        _E.BYE: _S.DELETED,
-        _E.REQUEST: IGNORE,
-        _E.CANCEL: IGNORE,
-        _E.FAILURE: IGNORE,
-        _E.GONE: IGNORE,
-        _E.TIMEOUT: _S.DELETED,
-        _E.TERMINATE: _S.DELETED,
+    _State.CONFIRMED: {
+        _Event.PROVISIONAL: IGNORE,
+        _Event.SUCCESS: IGNORE,
+        _Event.SUCCESS_AFTER_BYE: IGNORE,
+        _Event.ACK: IGNORE,
+        _Event.BYE: _State.DELETED,
+        _Event.REQUEST: IGNORE,
+        _Event.CANCEL: IGNORE,
+        _Event.FAILURE: IGNORE,
+        _Event.GONE: IGNORE,
+        _Event.TIMEOUT: _State.DELETED,
+        _Event.TERMINATE: _State.DELETED,
     },
-    _S.DELETED: {
-        _E.PROVISIONAL: IGNORE,
+    _State.DELETED: {
+        _Event.PROVISIONAL: IGNORE,
         # a 2xx crossed the event that ended the dialog, so the call exists
-        _E.SUCCESS: _S.CONFIRMED_NA,
-        _E.SUCCESS_AFTER_BYE: IGNORE,
-        _E.ACK: IGNORE,
-        _E.BYE: IGNORE,
-        _E.REQUEST: IGNORE,
-        _E.CANCEL: IGNORE,
-        _E.FAILURE: IGNORE,
-        _E.GONE: IGNORE,
-        _E.TIMEOUT: IGNORE,
-        _E.TERMINATE: IGNORE,
+        _Event.SUCCESS: _State.CONFIRMED_NA,
+        _Event.SUCCESS_AFTER_BYE: IGNORE,
+        _Event.ACK: IGNORE,
+        _Event.BYE: IGNORE,
+        _Event.REQUEST: IGNORE,
+        _Event.CANCEL: IGNORE,
+        _Event.FAILURE: IGNORE,
+        _Event.GONE: IGNORE,
+        _Event.TIMEOUT: IGNORE,
+        _Event.TERMINATE: IGNORE,
     },
 }
 EVENT_COUNT = len(DialogEvent)
@@ -150,7 +150,7 @@ def flatten_transitions() -> bytes:
     The byte at `state * EVENT_COUNT + event` is the next state, or 0 if the event is ignored.
     """
     flat = bytearray((max(DialogState) + 1) * EVENT_COUNT)
-    for state, row in TABLE.items():
+    for state, row in DIALOG_TRANSITIONS.items():
         for event, to in row.items():
             flat[state * EVENT_COUNT + event] = to or 0
     return bytes(flat)

@@ -11,13 +11,14 @@ from proxy.shm.packed cimport (
     zeroed_buffer, frozen_copy, get_u16, get_u32, get_u64, put_u16, put_u32, put_u64,
 )
 
-cdef int AT_DUE, AT_FLAGS, AT_NODE, AT_OWNER, AT_STATE, AT_TIMEOUT, AT_VERSION, SHARING_TAG
+cdef int AT_NEXT_CHECK, AT_FLAGS, AT_NODE, AT_OWNER_NODE, AT_STATE, AT_TIMEOUT, AT_VERSION
+cdef int SHARING_TAG
 cdef int CLEANUP_PENDING, END_REQUESTED, CDR_STARTED
 cdef int CONFIRMED_NA, CONFIRMED, DELETED
 cdef size_t STEADY_BASE_AT
 cdef long long ABANDONED_AFTER_S, ANYCAST_TAKEOVER_S, MIN_STEP_MS
 cdef int CORRUPT_RECORDS, DIALOG_COMMITS_REFUSED, LOCK_TIMEOUTS
-cdef unsigned long long BLOCK, WRITE_FAILED
+cdef unsigned long long DIALOG_ID_BLOCK_SIZE, WRITE_FAILED
 
 
 @cython.final
@@ -28,10 +29,10 @@ cdef class DialogStore:
     cdef readonly HybridClock clock
     cdef readonly Counters counters
     cdef readonly SharedClusterState cluster
-    cdef public object on_state_change, on_unplaced_message
+    cdef public object on_state_change, on_unmatched_ack_or_bye
     cdef double monotonic
     cdef readonly long long wall, wall_ms
-    cdef unsigned long long next_id, ids_end
+    cdef unsigned long long next_id, id_block_end
     cdef readonly object retry_queue, replication_waiters
     cdef public double next_retry_at
 
@@ -46,7 +47,7 @@ cdef class DialogStore:
     cpdef bint is_responsible_for(self, bytes payload) except *
     cpdef unsigned long long sharing_tag_epoch(self, bytes payload) except? 0
     @cython.locals(p="unsigned char *")
-    cpdef bytes with_new_version(self, bytearray draft, unsigned long long floor)
+    cpdef bytes with_new_version(self, bytearray draft, unsigned long long previous_version)
     @cython.locals(p="const unsigned char *")
     cpdef unsigned long long commit_record(self, bytes key, unsigned long long stamp,
                                    bytes payload) except? 2

@@ -9,12 +9,12 @@ from typing import Any
 import cython
 
 from proxy.dialog.clock_steps import MIN_STEP_MS, STEADY_BASE_AT
-from proxy.dialog.deadlines import ADOPTION_S, ANYCAST_TAKEOVER_S
+from proxy.dialog.deadlines import ABANDONED_DIALOG_S, ANYCAST_TAKEOVER_S
 from proxy.dialog.layout import (
-    AT_DUE,
     AT_FLAGS,
+    AT_NEXT_CHECK,
     AT_NODE,
-    AT_OWNER,
+    AT_OWNER_NODE,
     AT_STATE,
     AT_TIMEOUT,
     AT_VERSION,
@@ -24,7 +24,7 @@ from proxy.dialog.layout import (
     SHARING_TAG,
     WRITE_FAILED,
 )
-from proxy.dialog.peer_sync import PeerSyncMarks
+from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import dialog_gauge_weight, is_record_well_formed, read_dialog_string
 from proxy.dialog.replica import make_dialog_tombstone
@@ -37,7 +37,7 @@ from proxy.limits.counters import (
     LOCK_TIMEOUTS,
 )
 from proxy.shm.cluster_page import PEERS_IN_SYNC, SharedClusterState
-from proxy.shm.dialog_table import ID_BLOCK, DialogTable
+from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.process_table import Counters
 from proxy.versions.hlc import HybridClock
 
@@ -53,14 +53,14 @@ if not cython.compiled:
         zeroed_buffer,
     )
 
-BLOCK = ID_BLOCK
+DIALOG_ID_BLOCK_SIZE = DIALOG_IDS_PER_BLOCK
 RETRY_INTERVAL_S = 0.25
 RETRY_BATCH_SIZE = 1_000  # changes waiting for replication that are retried per round
 MAX_QUEUED_RETRIES = 10_000  # maximum queued retries per process; the oldest are dropped first
 CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
-ABANDONED_AFTER_S = ADOPTION_S
+ABANDONED_AFTER_S = ABANDONED_DIALOG_S
 
 
 class DialogStore:
@@ -87,13 +87,13 @@ class DialogStore:
         self.cluster = cluster  # sharing tag state; None if this node is active for everything
         # Called on each state change with the key, the old state and the new record.
         self.on_state_change: Callable[[bytes, int, bytes], None] | None = None
-        # Called for an ACK or BYE that matches no answered leg; see `on_unplaced_message`.
-        self.on_unplaced_message: Any = None
+        # Called for an ACK or BYE that matches no answered leg; see `on_unmatched_ack_or_bye`.
+        self.on_unmatched_ack_or_bye: Any = None
         self.monotonic = 0.0
         self.wall = 0
         self.wall_ms = 0
         self.next_id = 0
-        self.ids_end = 0
+        self.id_block_end = 0
         self.retry_queue: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_RETRIES)
         self.replication_waiters: deque[Callable[[], object]] = deque(maxlen=MAX_QUEUED_RETRIES)
         self.next_retry_at = 0.0
@@ -105,7 +105,10 @@ class DialogStore:
         self.monotonic = monotonic
 
     def clock_step_ms(self) -> int:
-        """Return by how much the wall clock is ahead of the steady clock (clock_steps.py)."""
+        """Return the total adjustment of the system clock in ms, which call durations must exclude.
+
+        It is the wall clock minus the steady clock (clock_steps.py).
+        """
         base = self.table.arena.u64(STEADY_BASE_AT)
         if base == 0 or self.monotonic == 0.0:
             return 0
@@ -115,9 +118,9 @@ class DialogStore:
 
     def new_dialog_id(self) -> bytes:
         """Return a new unique dialog ID, as the 16 bytes stored in a record."""
-        if self.next_id == self.ids_end:
+        if self.next_id == self.id_block_end:
             self.next_id = self.table.reserve_id_block()
-            self.ids_end = self.next_id + BLOCK
+            self.id_block_end = self.next_id + DIALOG_ID_BLOCK_SIZE
         made = zeroed_buffer(16)
         p = made
         put_u64(p, 0, self.next_id)
@@ -148,9 +151,9 @@ class DialogStore:
             return True
         tag = read_dialog_string(payload, SHARING_TAG)
         p = payload
-        owner = get_u16(p, AT_OWNER)
+        owner = get_u16(p, AT_OWNER_NODE)
         is_open = self.rules.anycast and not get_u32(p, AT_FLAGS) & CDR_STARTED
-        if is_open and get_u32(p, AT_DUE) > self.wall - ANYCAST_TAKEOVER_S:
+        if is_open and get_u32(p, AT_NEXT_CHECK) > self.wall - ANYCAST_TAKEOVER_S:
             owner = get_u16(p, AT_NODE)
         if self.cluster.is_responsible_for(tag, owner):
             return True
@@ -172,18 +175,19 @@ class DialogStore:
         return PEERS_IN_SYNC if self.cluster is None else self.cluster.peer_state()
 
     def is_split(self) -> bool:
-        """Return True while an unreachable peer shows signs of handling calls too."""
+        """Return True during a split brain: an unreachable peer seems to be handling calls too."""
         is_waiting = self.peer_state() != PEERS_IN_SYNC
-        return is_waiting and PeerSyncMarks(self.table).is_split(self.wall_ms)
+        return is_waiting and PeerSyncTimes(self.table).is_split(self.wall_ms)
 
-    def with_new_version(self, draft: bytearray, floor: int) -> bytes:
+    def with_new_version(self, draft: bytearray, previous_version: int) -> bytes:
         """Return the final bytes of a modified dialog record, marked as this node's change.
 
-        The record gets a new version above `floor`, so that replication prefers it to older copies.
+        The record gets a new version above `previous_version`, so that replication prefers it to
+        older copies.
         """
         p = draft
-        put_u16(p, AT_OWNER, self.rules.node)
-        put_u64(p, AT_VERSION, self.clock.next_version(self.wall_ms, floor))
+        put_u16(p, AT_OWNER_NODE, self.rules.node)
+        put_u64(p, AT_VERSION, self.clock.next_version(self.wall_ms, previous_version))
         return frozen_copy(draft)
 
     def commit_record(self, key: bytes, stamp: int, payload: bytes) -> int:
@@ -195,7 +199,7 @@ class DialogStore:
         p = payload
         try:
             if not self.table.commit(
-                key, stamp, payload, get_u32(p, AT_DUE), dialog_gauge_weight(p[AT_STATE])
+                key, stamp, payload, get_u32(p, AT_NEXT_CHECK), dialog_gauge_weight(p[AT_STATE])
             ):
                 return 0
         except ShmError as error:
@@ -286,7 +290,7 @@ def is_dialog_long_overdue(payload: bytes, wall: int) -> bool:
     Its node is then assumed to have abandoned it. Overdue keepalive pings do not count.
     """
     p = payload
-    due = get_u32(p, AT_DUE)
+    due = get_u32(p, AT_NEXT_CHECK)
     answered = p[AT_STATE] == CONFIRMED or p[AT_STATE] == CONFIRMED_NA
     if answered and not get_u32(p, AT_FLAGS) & END_REQUESTED:
         due = get_u32(p, AT_TIMEOUT)

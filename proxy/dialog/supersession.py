@@ -43,7 +43,7 @@ def cdr_identity(cdr: CdrFields) -> str:
 
 
 def _certainty(cdr: CdrFields) -> int:
-    """Return a number from 0 to 7 that is higher for a CDR whose outcome is better known."""
+    """Return a score from 0 to 7 for how reliably a CDR's answer and end are known."""
     inferred = cdr.get("inferred") or ()
     is_answered = cdr.get("answer") is not None
     # Earlier versions have no `inferred` field. They give a missed answer the time of the BYE.
@@ -53,6 +53,9 @@ def _certainty(cdr: CdrFields) -> int:
 
 
 def cdr_rank(cdr: CdrFields) -> int:
-    """Return a number that is higher for the superseding CDR: by certainty, then earlier end."""
+    """Return the sort key among duplicate CDRs of one call; the highest supersedes the others.
+
+    The CDR with the more certain outcome ranks higher, and then the one with the earlier end.
+    """
     end_ms = round(float(cdr.get("end") or 0) * 1_000)
     return _certainty(cdr) << 48 | MAX_END_MS - end_ms

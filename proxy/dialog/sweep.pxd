@@ -15,16 +15,16 @@ cdef unsigned int CDR_STARTED, CLEANUP_PENDING, OBSERVATION
 cdef class DialogSweep:
     cdef readonly DialogTracker tracker
     cdef public object member_cursor, tombstone_cursor, group_cursor
-    cdef object _marks
+    cdef object _peer_sync
     cdef long long _sweeps_in_sync
     cdef bint _has_seen_split
-    cdef set _unplaced
+    cdef set _unapplied_observations
 
     @cython.locals(dialog=Dialog, payload=bytes, state=int)
     cdef _process_due_dialog(self, bytes key)
-    cdef bint _is_end_disputable(self, bytes payload) except -1
+    cdef bint _must_wait_for_peer(self, bytes payload) except -1
     @cython.locals(store=DialogStore, key=bytes, seen=bytes, version="unsigned long long",
                    early="unsigned long long", has_room=bint)
     cpdef Py_ssize_t sweep_tombstones(
-        self, unsigned long long before, unsigned long long replicated=*
+        self, unsigned long long before, unsigned long long replicated_version=*
     ) except -1

@@ -25,7 +25,7 @@ from proxy.dialog.observations import (
     read_observation,
 )
 from proxy.dialog.outcome import is_outcome_inferred
-from proxy.dialog.peer_sync import PeerSyncMarks
+from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.record import is_record_well_formed
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
@@ -66,10 +66,12 @@ class DialogSweep:
         self.member_cursor = 0
         self.tombstone_cursor = 0
         self.group_cursor = 0
-        self._marks = PeerSyncMarks(tracker.store.table)
+        self._peer_sync = PeerSyncTimes(tracker.store.table)
         self._sweeps_in_sync = SETTLING_SWEEPS  # sweeps begun since this node waited for a peer
         self._has_seen_split = False
-        self._unplaced: set[bytes] = set()  # observations that the last sweep could not apply
+        self._unapplied_observations: set[bytes] = (
+            set()
+        )  # observations that the last sweep could not apply
 
     def on_live_dialog_due(self, dialog: Dialog) -> None:
         """Handle an ongoing call whose timer has expired.
@@ -132,36 +134,42 @@ class DialogSweep:
                 dialog.end(DialogEvent.GONE, EndReason.SETUP_TIMEOUT, REQUEST_TIMEOUT)
         elif state != DELETED:
             self.on_live_dialog_due(dialog)
-        elif not self._is_end_disputable(payload):
+        elif not self._must_wait_for_peer(payload):
             self.on_ended_dialog_due(dialog)
         elif get_u32(payload, AT_FLAGS) & CLEANUP_PENDING:
             self.on_cleanup_due(dialog)
 
     def _apply_observation(self, stored: Dialog) -> None:
-        """Apply a stored observation. It stays due until it is applied or no node can need it."""
+        """Apply a stored ACK, BYE or failure (observations.py) to the record of its call.
+
+        Later sweeps retry it until it has been applied or no node can need it.
+        """
         store, key = self.tracker.store, stored.key
         seen = read_observation(key, stored.encoded_record)
         is_settled, ended = (True, None) if seen is None else apply_observation(store, seen)
         if ended is not None:
             self.on_cleanup_due(ended)
-        if not is_settled and (self._sweeps_in_sync < SETTLING_SWEEPS or key not in self._unplaced):
-            self._unplaced.add(key)
+        if not is_settled and (
+            self._sweeps_in_sync < SETTLING_SWEEPS or key not in self._unapplied_observations
+        ):
+            self._unapplied_observations.add(key)
             return
-        self._unplaced.discard(key)
+        self._unapplied_observations.discard(key)
         store.commit_record(key, stored.stamp, stored.encoded_record)
 
     @property
     def is_waiting_for_peers(self) -> bool:
-        """True while a peer may know more about calls, or its observations are still being applied.
+        """True while a peer node may have newer data about calls, or that data is still being
+        applied.
 
-        The wait ends early if the table is nearly full.
+        The wait ends early if the dialog table is nearly full.
         """
         is_settled = self._sweeps_in_sync >= SETTLING_SWEEPS
         if is_settled and self.tracker.store.peer_state() == PEERS_IN_SYNC:
             return False
         return not self.is_table_nearly_full
 
-    def _is_end_disputable(self, payload: bytes) -> bool:
+    def _must_wait_for_peer(self, payload: bytes) -> bool:
         """Return True if an ended call's CDR must wait, because a peer may contradict it.
 
         That applies to an inferred answer or end, and to all calls if the peer is known to be
@@ -177,12 +185,12 @@ class DialogSweep:
         table = self.tracker.store.table
         return MIN_FREE_DIVISOR * table.count > (MIN_FREE_DIVISOR - 1) * table.capacity
 
-    def sweep_tombstones(self, before: int, replicated: int = 0) -> int:
+    def sweep_tombstones(self, before: int, replicated_version: int = 0) -> int:
         """Delete a batch of dialog tombstones with versions below `before`; return the count.
 
-        If the table is nearly full, newer tombstones are deleted too. But a tombstone stays while
-        a peer that knows the call lacks it, unless the table has hardly any room left. All peers
-        have the versions below `replicated`.
+        If the table is nearly full, newer tombstones are deleted too. A tombstone that has not
+        reached a peer which knows the call is kept, unless the table is almost out of space. All
+        versions below `replicated_version` have reached every peer.
         """
         store = self.tracker.store
         table = store.table
@@ -198,13 +206,13 @@ class DialogSweep:
             version = dialog_record_version(seen)
             if version >= early:
                 continue
-            is_needed = version >= replicated and (
-                is_observation(seen) or self._marks.is_known_to_peers(seen)
+            is_needed = version >= replicated_version and (
+                is_observation(seen) or self._peer_sync.is_known_to_peers(seen)
             )
             payload, stamp = store.read_record(key)
             if not (is_needed and has_room) and payload == seen and store.remove_record(key, stamp):
                 removed += 1
-                self._unplaced.discard(key)
+                self._unapplied_observations.discard(key)
                 if version >= before:
                     store.counters.add(DIALOGS_FORGOTTEN, 1)
         return removed

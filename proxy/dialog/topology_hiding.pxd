@@ -10,7 +10,7 @@ from proxy.sip.grammar cimport (
 from proxy.sip.headers cimport split_commas
 from proxy.sip.uri cimport parse_uri
 
-cdef int LEG_CALLER_GENERATED, LEG_ROUTES, LEG_TAG, ROUTES
+cdef int LEG_CALLER_GENERATED_CSEQ, LEG_ROUTES, LEG_TAG, ROUTES
 
 
 @cython.final
@@ -23,21 +23,21 @@ cdef class TopologyHidingState:
     cpdef int cseq_offset(self, bint to_callee) except? -1
 
 
-@cython.locals(notes=bytes)
+@cython.locals(hiding_field=bytes)
 cpdef TopologyHidingState read_hiding_state(bytes payload, Py_ssize_t leg)
 cpdef bytes _read_hiding_field(bytes payload)
 @cython.locals(ours=bytes, flags=bytes, prefix=bytes, used=bytes, common=bytes, space=int)
 cdef TopologyHidingState _parse_hiding_state(
-    bytes notes, bytes tag, bytes to_caller, bytes to_callee
+    bytes hiding_field, bytes tag, bytes to_caller, bytes to_callee
 )
-cpdef bint stores_own_routes(bytes payload, bytes tag, TopologyHidingState hidden) except -1
+cpdef bint stores_own_routes(bytes payload, bytes tag, TopologyHidingState hiding) except -1
 @cython.locals(known=dict, fields=dict)
 cpdef dict hiding_state_extension_fields(
-    bytes tag, TopologyHidingState hidden, bytes call_id, bytes payload
+    bytes tag, TopologyHidingState hiding, bytes call_id, bytes payload
 )
 @cython.locals(route=bytes, place=bytes, user=bytes, named=bytes, end=int)
 cpdef bytes build_hiding_contact(
-    TopologyHidingState hidden, bytes side, bytes contact, bytes info=*
+    TopologyHidingState hiding, bytes side, bytes contact, bytes info=*
 )
 @cython.locals(start=int)
 cpdef bytes find_parameter_value(bytes text, bytes name)

@@ -15,7 +15,7 @@ import cython
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.fields import read_extension
 from proxy.dialog.layout import (
-    LEG_CALLER_GENERATED,
+    LEG_CALLER_GENERATED_CSEQ,
     LEG_ROUTES,
     LEG_TAG,
     ROUTES,
@@ -114,11 +114,13 @@ def hiding_state_of_leg(record: DialogRecord, callee: Leg) -> TopologyHidingStat
 
 def read_hiding_state(payload: bytes, leg: int) -> TopologyHidingState | None:
     """Return a leg's topology hiding state from an encoded record, or None if not used."""
-    notes = _read_hiding_field(payload)
-    if not notes:
+    hiding_field = _read_hiding_field(payload)
+    if not hiding_field:
         return None
     ways = read_dialog_string(payload, ROUTES), read_leg_string(payload, leg, LEG_ROUTES)
-    return _parse_hiding_state(notes, read_leg_string(payload, leg, LEG_TAG), ways[0], ways[1])
+    return _parse_hiding_state(
+        hiding_field, read_leg_string(payload, leg, LEG_TAG), ways[0], ways[1]
+    )
 
 
 def is_b2bua_record(payload: bytes) -> bool:
@@ -137,42 +139,42 @@ def _read_hiding_field(payload: bytes) -> bytes:
 
 
 def _parse_hiding_state(
-    notes: bytes, tag: bytes, to_caller: bytes, to_callee: bytes
+    hiding_field: bytes, tag: bytes, to_caller: bytes, to_callee: bytes
 ) -> TopologyHidingState | None:
-    ours = find_pair_value(notes, tag)
+    ours = find_pair_value(hiding_field, tag)
     if ours is None:
         return None
-    common = find_pair_value(notes, b"") or b" "
+    common = find_pair_value(hiding_field, b"") or b" "
     space = find_text(common, b" ")
     flags, prefix = (common, b"") if space < 0 else (common[:space], common[space + 1 :])
-    used = find_pair_value(notes, tag + CSEQ_OFFSET_SUFFIX) or b""
+    used = find_pair_value(hiding_field, tag + CSEQ_OFFSET_SUFFIX) or b""
     return TopologyHidingState(flags + used, prefix, ours, to_caller, to_callee)
 
 
-def hiding_state_for_bridge(hidden: TopologyHidingState) -> TopologyHidingState:
+def hiding_state_for_bridge(hiding: TopologyHidingState) -> TopologyHidingState:
     """Return a copy of the hiding state for a party in a bridged call.
 
     The routes stay hidden, but the party keeps its own Call-ID, tags and CSeq numbers.
     """
     return TopologyHidingState(
-        FLAG_TRACKED, b"", hidden.own_routes, hidden.routes_to_caller, hidden.routes_to_callee
+        FLAG_TRACKED, b"", hiding.own_routes, hiding.routes_to_caller, hiding.routes_to_callee
     )
 
 
-def stores_own_routes(payload: bytes, tag: bytes, hidden: TopologyHidingState) -> bool:
+def stores_own_routes(payload: bytes, tag: bytes, hiding: TopologyHidingState) -> bool:
     """Return True if an encoded record already has this hiding state for the callee `tag`."""
-    return find_pair_value(_read_hiding_field(payload), tag) == hidden.own_routes
+    return find_pair_value(_read_hiding_field(payload), tag) == hiding.own_routes
 
 
 def hiding_state_extension_fields(
-    tag: bytes, hidden: TopologyHidingState, call_id: bytes, payload: bytes
+    tag: bytes, hiding: TopologyHidingState, call_id: bytes, payload: bytes
 ) -> dict[bytes, bytes]:
     """Return the dialog record fields that store the topology hiding state for one callee.
 
     They include the Call-ID that the callee sees. The dict is empty if the record already contains
     them.
     """
-    if stores_own_routes(payload, tag, hidden):
+    if stores_own_routes(payload, tag, hiding):
         return {}
     known = {name: value for name, value in decode_pairs(_read_hiding_field(payload))}  # noqa: C416
     # drop untracked early dialogs so that they cannot fill the record
@@ -180,7 +182,7 @@ def hiding_state_extension_fields(
         for name in list(known):
             if find_leg_offset(payload, name.removesuffix(CSEQ_OFFSET_SUFFIX)) < 0:
                 del known[name]
-    known[b""], known[tag] = hidden.flags + b" " + hidden.call_id_prefix, hidden.own_routes
+    known[b""], known[tag] = hiding.flags + b" " + hiding.call_id_prefix, hiding.own_routes
     fields = {b"hidden": encode_pairs([*known.items()])}
     if call_id:
         fields[b"call_id"] = call_id
@@ -197,21 +199,21 @@ def cseq_offset_extension_fields(payload: bytes, leg: int, number: int) -> dict[
     name = read_leg_string(payload, leg, LEG_TAG) + CSEQ_OFFSET_SUFFIX
     if name in known:
         return {}
-    is_first = get_u32(payload, leg + LEG_CALLER_GENERATED) == 0
+    is_first = get_u32(payload, leg + LEG_CALLER_GENERATED_CSEQ) == 0
     return {
         b"hidden": encode_pairs([*known.items(), (name, b"/%d" % (number - 1 if is_first else 0))])
     }
 
 
 def build_hiding_contact(
-    hidden: TopologyHidingState, side: bytes, contact: bytes, info: bytes = b""
+    hiding: TopologyHidingState, side: bytes, contact: bytes, info: bytes = b""
 ) -> bytes:
     """Build the Contact value that hides a party's real Contact behind this server's address.
 
     `side` says whether the party is the caller or the callee, and `contact` is its real URI. `info`
     is the URI parameter that identifies the call if there is no dialog record.
     """
-    route = hidden.own_routes
+    route = hiding.own_routes
     if contains_text(route, b","):  # use the address that the recipient knows us by
         route = split_commas(route)[0 if side == TO_CALLER else -1]
     end = find_text(route, b";lr")
@@ -221,11 +223,11 @@ def build_hiding_contact(
         end -= 5
     place = route[len(b"<sip:") : end]
     user = (
-        parse_uri(contact).user if contact and contains_text(hidden.flags, FLAG_KEEP_USER) else b""
+        parse_uri(contact).user if contact and contains_text(hiding.flags, FLAG_KEEP_USER) else b""
     )
-    if info or not hidden.is_b2bua:
-        info = (info or b";did=" + hidden.dialog_id()) + b";th=" + side
-    if contains_text(hidden.flags, FLAG_PARAMS_IN_USER):
+    if info or not hiding.is_b2bua:
+        info = (info or b";did=" + hiding.dialog_id()) + b";th=" + side
+    if contains_text(hiding.flags, FLAG_PARAMS_IN_USER):
         named = info.replace(b";", b".").replace(b"=", b".")
         user, info = (user + named).removeprefix(b"."), b""
     return b"<sip:" + (user + b"@" if user else b"") + place + info + b">"

@@ -19,12 +19,13 @@ from proxy.shm.packed cimport get_u32, get_u64
 from proxy.sip.grammar cimport slice_bytes
 from proxy.sip.message cimport Message
 
-cdef int AT_ANSWERED, AT_BRANCH, AT_CREATED, AT_FLAGS, AT_INVITE_CSEQ, AT_STATE, CONFIRMED, DELETED
-cdef int URI_BYTES, MAX_COMMIT_ATTEMPTS
+cdef int AT_ANSWERED, AT_BRANCH_HASH, AT_CREATED, AT_FLAGS, AT_INVITE_CSEQ, AT_STATE, CONFIRMED
+cdef int DELETED
+cdef int MAX_URI_BYTES, MAX_COMMIT_ATTEMPTS
 cdef unsigned int STORE_CALLER_SDP, CDR_STARTED, CDR_WRITTEN, U32_MASK
 cdef int PROCESSED_DIALOGS, DIALOGS_UNTRACKED
 cdef unsigned long long WRITE_FAILED
-cdef bytes NOTHING, COOKIE
+cdef bytes EMPTY_BYTES, MAGIC_COOKIE
 
 
 @cython.final
@@ -36,8 +37,8 @@ cdef class DialogTracker:
                    stamp="unsigned long long", _=int, branch="unsigned int", did=bytes,
                    beside=bint, place=bytes)
     cpdef Dialog create(self, Message invite, bytes socket, unsigned int flags=*,
-                        unsigned int lifetime=*, bytes source=*, bytes reached=*,
-                        bytes tag=*, bytes later=*)
+                        unsigned int lifetime=*, bytes source=*, bytes real_address=*,
+                        bytes tag=*, bytes extensions=*)
     @cython.locals(found=Dialog)
     cpdef Dialog match_dialog(self, Message message, bytes did=*)
     @cython.locals(key=bytes, payload=bytes, stamp="unsigned long long")
@@ -51,9 +52,9 @@ cdef class DialogTracker:
     cpdef bint is_dialog_live(self, bytes did, unsigned int hash32) except *
     @cython.locals(store=DialogStore, rules=DialogTrackingSettings, floor="unsigned long long",
                    created="unsigned long long")
-    cdef bytes _build_record(self, Message invite, bytes did, bytes before, unsigned int branch,
+    cdef bytes _build_record(self, Message invite, bytes did, bytes old_record, unsigned int branch,
                       bytes socket, unsigned int flags, unsigned int lifetime, bytes source,
-                      bytes reached, bytes tag, bytes later)
+                      bytes real_address, bytes tag, bytes extensions)
     @cython.locals(key=bytes, leg=Py_ssize_t, found=Dialog)
     cdef Dialog _match_leg(self, Message message, bytes caller_tag, bytes callee_tag,
         bint from_caller,

@@ -15,11 +15,11 @@ from typing import Any
 
 import cython
 
-from proxy.dialog.clock_steps import START_STEP, encode_step
+from proxy.dialog.clock_steps import START_STEP_FIELD, encode_clock_step
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.layout import (
     AT_ANSWERED,
-    AT_BRANCH,
+    AT_BRANCH_HASH,
     AT_CREATED,
     AT_ENDED,
     AT_FLAGS,
@@ -33,7 +33,11 @@ from proxy.dialog.layout import (
     STORE_CALLER_SDP,
     WRITE_FAILED,
 )
-from proxy.dialog.observations import Observation, apply_or_keep, on_unplaced_message
+from proxy.dialog.observations import (
+    Observation,
+    apply_or_defer_observation,
+    on_unmatched_ack_or_bye,
+)
 from proxy.dialog.record import (
     dialog_key,
     find_leg_offset,
@@ -62,9 +66,9 @@ if not cython.compiled:
 
 CONFIRMED = int(DialogState.CONFIRMED)
 DELETED = int(DialogState.DELETED)
-URI_BYTES = DIALOG_URI_BYTES
-NOTHING = b""
-COOKIE = b"z9hG4bK"
+MAX_URI_BYTES = DIALOG_URI_BYTES
+EMPTY_BYTES = b""
+MAGIC_COOKIE = b"z9hG4bK"
 U32_MASK = 0xFFFFFFFF  # a literal this large would be compiled to a Python int
 MAX_COMMIT_ATTEMPTS = 8
 # 64*T1: how long an INVITE may be retransmitted after its response
@@ -76,7 +80,7 @@ class DialogTracker:
 
     def __init__(self, store: DialogStore) -> None:
         self.store = store
-        store.on_unplaced_message = on_unplaced_message
+        store.on_unmatched_ack_or_bye = on_unmatched_ack_or_bye
         self.subscriptions: Any = None  # dialog event subscriptions (proxy/subscriptions)
 
     def create(
@@ -85,15 +89,15 @@ class DialogTracker:
         socket: bytes,
         flags: int = 0,
         lifetime: int = 0,
-        source: bytes = NOTHING,
-        reached: bytes = NOTHING,
-        tag: bytes = NOTHING,
-        later: bytes = NOTHING,
+        source: bytes = EMPTY_BYTES,
+        real_address: bytes = EMPTY_BYTES,
+        tag: bytes = EMPTY_BYTES,
+        extensions: bytes = EMPTY_BYTES,
     ) -> Dialog | None:
         """Create the dialog record for an initial INVITE; return None if the table is full.
 
-        `source` is the INVITE's source address, `reached` the caller's real address if it differs
-        from its Contact, and `later` the encoded extension fields known so far.
+        `source` is the INVITE's source address, `real_address` the caller's real address if it
+        differs from its Contact, and `extensions` the encoded extension fields known so far.
 
         A retransmission that reaches a replacement worker gets the existing dialog, restarted with
         the same ID if it has failed. Any other INVITE with that Call-ID and tag is a separate call,
@@ -128,7 +132,17 @@ class DialogTracker:
                 else:
                     break
             made = self._build_record(
-                invite, did, payload, branch, socket, flags, lifetime, source, reached, tag, later
+                invite,
+                did,
+                payload,
+                branch,
+                socket,
+                flags,
+                lifetime,
+                source,
+                real_address,
+                tag,
+                extensions,
             )
             place = key + b"\0" + format_dialog_id(made) if beside else key
             stamp = store.commit_record(place, stamp, made)
@@ -140,7 +154,7 @@ class DialogTracker:
         store.counters.add(DIALOGS_UNTRACKED, 1)
         return None
 
-    def match_dialog(self, message: Message, did: bytes = NOTHING) -> Dialog | None:
+    def match_dialog(self, message: Message, did: bytes = EMPTY_BYTES) -> Dialog | None:
         """Return the dialog and leg that an in-dialog message belongs to, or None.
 
         If `did` is given, only the dialog with that ID matches.
@@ -155,7 +169,9 @@ class DialogTracker:
             return placeholder_dialog(self.store, message.call_id, *tags)
         return found
 
-    def match_invite(self, message: Message, branch: bytes, did: bytes = NOTHING) -> Dialog | None:
+    def match_invite(
+        self, message: Message, branch: bytes, did: bytes = EMPTY_BYTES
+    ) -> Dialog | None:
         """Return the dialog created by the INVITE with this `branch` or dialog ID, or None.
 
         `message` is a response to that INVITE, or the INVITE itself in a spiral.
@@ -167,7 +183,7 @@ class DialogTracker:
             payload, stamp = self.store.read_record(key)
         if payload is None or get_u32(payload, AT_INVITE_CSEQ) != message.cseq:
             return None
-        if not did and get_u32(payload, AT_BRANCH) != self._branch_hash(branch, NOTHING):
+        if not did and get_u32(payload, AT_BRANCH_HASH) != self._branch_hash(branch, EMPTY_BYTES):
             return None
         return make_dialog(self.store, key, payload, stamp)
 
@@ -178,10 +194,12 @@ class DialogTracker:
         """
         store = self.store
         if store.peer_state() != PEERS_IN_SYNC and self.match_dialog(response) is None:
-            parties = response.call_id, response.from_tag, NOTHING, False, NOTHING
+            parties = response.call_id, response.from_tag, EMPTY_BYTES, False, EMPTY_BYTES
             time = store.wall_ms, store.clock_step_ms()
-            invite = response.cseq, response.status, self._branch_hash(branch, NOTHING)
-            apply_or_keep(store, Observation(DialogEvent.FAILURE, *parties, *time, *invite))
+            invite = response.cseq, response.status, self._branch_hash(branch, EMPTY_BYTES)
+            apply_or_defer_observation(
+                store, Observation(DialogEvent.FAILURE, *parties, *time, *invite)
+            )
 
     def _branch_hash(self, branch: bytes, request_uri: bytes) -> int:
         """Return the hash that distinguishes INVITEs with the same Call-ID and tag.
@@ -189,7 +207,7 @@ class DialogTracker:
         It is the same on every node, so that a peer recognizes the INVITE. RFC 2543 phones have no
         unique branch, so the Request-URI is used; they do not fork.
         """
-        if not branch.startswith(COOKIE):
+        if not branch.startswith(MAGIC_COOKIE):
             branch = request_uri
         return mix64(fnv1a(branch, 0)) & U32_MASK
 
@@ -216,34 +234,36 @@ class DialogTracker:
         self,
         invite: Message,
         did: bytes,
-        before: bytes | None,
+        old_record: bytes | None,
         branch: int,
         socket: bytes,
         flags: int,
         lifetime: int,
         source: bytes,
-        reached: bytes,
+        real_address: bytes,
         tag: bytes,
-        later: bytes,
+        extensions: bytes,
     ) -> bytes:
         """Return a new encoded dialog record for an INVITE.
 
-        `before` is the record that it replaces, if any. The new record is built to win over that
-        one when nodes merge replicas. A dialog that restarts with the same ID keeps its creation
-        time.
+        `old_record` is the record that it replaces, if any. The new record is built to win over
+        that one when nodes merge replicas. A dialog that restarts with the same ID keeps its
+        creation time.
         """
         store = self.store
         rules = store.rules
         floor = 0
         created = store.wall_ms
-        if before is not None:
-            floor = dialog_record_version(before)
-            if read_dialog_id(before) == did:
-                created = get_u64(before, AT_CREATED)
-            elif get_u64(before, AT_CREATED) >= created:
-                created = get_u64(before, AT_CREATED) + 1
+        if old_record is not None:
+            floor = dialog_record_version(old_record)
+            if read_dialog_id(old_record) == did:
+                created = get_u64(old_record, AT_CREATED)
+            elif get_u64(old_record, AT_CREATED) >= created:
+                created = get_u64(old_record, AT_CREATED) + 1
         if store.clock_step_ms():
-            later += encode_pairs([(START_STEP, encode_step(store.clock_step_ms()))])
+            extensions += encode_pairs(
+                [(START_STEP_FIELD, encode_clock_step(store.clock_step_ms()))]
+            )
         return new_dialog_record(
             did,
             store.clock.next_version(store.wall_ms, floor),
@@ -261,14 +281,14 @@ class DialogTracker:
                 routes_to_caller(invite),
                 socket,
                 tag or rules.tag,
-                NOTHING,
-                NOTHING,
+                EMPTY_BYTES,
+                EMPTY_BYTES,
                 source,
-                storable_sdp(invite) if flags & STORE_CALLER_SDP else NOTHING,
-                reached,
-                NOTHING,
-                NOTHING,
-                later,
+                storable_sdp(invite) if flags & STORE_CALLER_SDP else EMPTY_BYTES,
+                real_address,
+                EMPTY_BYTES,
+                EMPTY_BYTES,
+                extensions,
             ),
         )
 
@@ -312,7 +332,7 @@ def _is_retransmitted_invite(payload: bytes, cseq: int, branch: int) -> bool:
     CDR is being written, is a finished call and does not match.
     """
     p = payload
-    if get_u32(p, AT_BRANCH) != branch or get_u32(p, AT_INVITE_CSEQ) != cseq:
+    if get_u32(p, AT_BRANCH_HASH) != branch or get_u32(p, AT_INVITE_CSEQ) != cseq:
         return False
     if p[AT_STATE] == CONFIRMED:
         return False
@@ -327,7 +347,7 @@ def _is_late_retransmission(payload: bytes, cseq: int, branch: int, now_ms: int)
     The worker or node that saw the response would absorb it (RFC 6026 §7.1), but may have died.
     """
     p = payload
-    if get_u32(p, AT_BRANCH) != branch or get_u32(p, AT_INVITE_CSEQ) != cseq:
+    if get_u32(p, AT_BRANCH_HASH) != branch or get_u32(p, AT_INVITE_CSEQ) != cseq:
         return False
     since = get_u64(p, AT_ANSWERED)
     if p[AT_STATE] == DELETED and get_u32(p, AT_FLAGS) & CANCELLED:
@@ -343,4 +363,4 @@ def _is_final_bye_response(message: Message) -> bool:
 
 def _truncate_uri(uri: bytes) -> bytes:
     """Truncate a URI to the maximum length that a dialog record stores."""
-    return uri if len(uri) <= URI_BYTES else uri[:URI_BYTES]
+    return uri if len(uri) <= MAX_URI_BYTES else uri[:MAX_URI_BYTES]

@@ -12,19 +12,20 @@ from proxy.shm.packed cimport (
 )
 from proxy.sip.message cimport Message
 
-cdef bytes TABLE
+cdef bytes TRANSITION_TABLE
 cdef int EVENT_COUNT, EARLY, CONFIRMED_NA, CONFIRMED, DELETED
 cdef int PROVISIONAL, SUCCESS, SUCCESS_AFTER_BYE, ACK, BYE, UPSTREAM_BYE, DOWNSTREAM_BYE
-cdef int AT_ANSWERED, AT_DUE, AT_END_CODE, AT_END_REASON, AT_ENDED, AT_FLAGS, AT_INVITE_CSEQ
-cdef int AT_LEGS, AT_LIFETIME, AT_OWNER, AT_STATE, AT_TIMEOUT, CONTACT, HEADER_BYTES, LEG_BYTES
+cdef int AT_ANSWERED, AT_NEXT_CHECK, AT_END_CODE, AT_END_REASON, AT_ENDED, AT_FLAGS, AT_INVITE_CSEQ
+cdef int AT_LEGS, AT_LIFETIME, AT_OWNER_NODE, AT_STATE, AT_TIMEOUT, CONTACT, HEADER_BYTES, LEG_BYTES
 cdef int LEG_ANSWERED, LEG_CALLER_CSEQ, LEG_CONTACT, LEG_CSEQ, LEG_END_REASON, LEG_ENDED
 cdef int LEG_FLAGS, LEG_HAS_BYE, LEG_ROUTES, LEG_STATE
 cdef int LEG_REAL_ADDRESS, REAL_ADDRESS, LEG_DESTINATION, LEG_SOCKET, LEG_TAG
-cdef unsigned int RACE, CANCELLED, CLEANUP_PENDING, END_REQUESTED, CDR_STARTED, NEEDS_CHECK_FLAGS
+cdef unsigned int CANCEL_RACE, CANCELLED, CLEANUP_PENDING, END_REQUESTED, CDR_STARTED
+cdef unsigned int NEEDS_CHECK_FLAGS
 cdef unsigned int ANSWER_INFERRED, END_INFERENCE_FLAGS, END_INFERRED, OPTIONS_PING
 cdef int REQUEST_TIMEOUT
 cdef int MANGLED_FROM, MANGLED_TO, DIALOG_URI_BYTES
-cdef bytes NOTHING
+cdef bytes EMPTY_BYTES
 cdef int SDP_FIRST_BYTE, DIALOG_SDP_BYTES, LEG_STORE_SDP, LEG_SDP
 cdef int OK, MAX_DIALOG_LEGS, SETUP_REFRESH_INTERVAL_S, BYE_RECHECK_S, ACK_TIMEOUT_S
 
@@ -78,7 +79,7 @@ cpdef bytes copy_with_implied_answer(bytes payload, DialogStore store, Py_ssize_
 cpdef mark_dialog_ended(bytearray draft, DialogStore store, int reason, unsigned long long ended_ms,
             bint cancelled)
 cpdef bytes copy_with_remote_target(
-    bytes payload, Py_ssize_t leg, bint caller, bytes contact, bytes reached
+    bytes payload, Py_ssize_t leg, bint caller, bytes contact, bytes real_address
 )
 @cython.locals(field=int, value=bytes)
 cpdef bytes copy_with_rewritten_uris(bytes payload, bytes contact, bytes from_uri, bytes to_uri)

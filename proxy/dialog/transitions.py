@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import cython
 
-from proxy.dialog.clock_steps import ANSWER_STEP, read_step
+from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, read_clock_step
 from proxy.dialog.deadlines import (
     ACK_TIMEOUT_S,
     BYE_RECHECK_S,
@@ -19,7 +19,6 @@ from proxy.dialog.decoded import decode
 from proxy.dialog.layout import (
     ANSWER_INFERRED,
     AT_ANSWERED,
-    AT_DUE,
     AT_END_CODE,
     AT_END_REASON,
     AT_ENDED,
@@ -27,9 +26,11 @@ from proxy.dialog.layout import (
     AT_INVITE_CSEQ,
     AT_LEGS,
     AT_LIFETIME,
-    AT_OWNER,
+    AT_NEXT_CHECK,
+    AT_OWNER_NODE,
     AT_STATE,
     AT_TIMEOUT,
+    CANCEL_RACE,
     CANCELLED,
     CDR_STARTED,
     CLEANUP_PENDING,
@@ -58,7 +59,6 @@ from proxy.dialog.layout import (
     LEG_WITHOUT_2XX,
     MANGLED_FROM,
     MANGLED_TO,
-    RACE,
     REAL_ADDRESS,
 )
 from proxy.dialog.record import (
@@ -96,7 +96,7 @@ if not cython.compiled:
         put_u64,
     )
 
-TABLE = flatten_transitions()
+TRANSITION_TABLE = flatten_transitions()
 EARLY = int(DialogState.EARLY)
 CONFIRMED_NA = int(DialogState.CONFIRMED_NA)
 CONFIRMED = int(DialogState.CONFIRMED)
@@ -116,7 +116,7 @@ DIALOG_ENDING_STATUSES = frozenset(
 OK = 200
 REQUEST_TIMEOUT = 408
 SDP_FIRST_BYTE = ord("v")  # every SDP starts with the v= line (RFC 4566 §5.1)
-NOTHING = b""
+EMPTY_BYTES = b""
 # minimum interval between writes that only keep an early dialog alive
 SETUP_REFRESH_INTERVAL_S = 60
 
@@ -149,11 +149,11 @@ def storable_sdp(message: Message) -> bytes:
     """Return a message's SDP, or empty bytes if it has none or it is too long to store."""
     start, end = message.body_start, message.body_end
     if start == end:
-        return NOTHING
+        return EMPTY_BYTES
     data = message.data
     is_whole = data[start] == SDP_FIRST_BYTE  # a multipart body starts with a boundary instead
     text = data[start:end] if is_whole else extract_sdp(message)
-    return text if len(text) <= DIALOG_SDP_BYTES else NOTHING
+    return text if len(text) <= DIALOG_SDP_BYTES else EMPTY_BYTES
 
 
 def is_setup_deadline_fresh(payload: bytes, store: DialogStore) -> bool:
@@ -162,7 +162,7 @@ def is_setup_deadline_fresh(payload: bytes, store: DialogStore) -> bool:
     The record then needs no write just to show that the call is still being handled.
     """
     rest = store.rules.setup_seconds - SETUP_REFRESH_INTERVAL_S
-    return get_u32(payload, AT_DUE) > store.wall + rest
+    return get_u32(payload, AT_NEXT_CHECK) > store.wall + rest
 
 
 def record_after_1xx(
@@ -172,7 +172,7 @@ def record_after_1xx(
     p = payload
     response = callee.response
     state = p[AT_STATE]
-    to = TABLE[state * EVENT_COUNT + PROVISIONAL]
+    to = TRANSITION_TABLE[state * EVENT_COUNT + PROVISIONAL]
     tag = response.to_tag
     if not to:
         return None
@@ -200,7 +200,7 @@ def record_after_1xx(
     else:
         draft = mutable_copy(payload)
     draft[AT_STATE] = to
-    put_u32(draft, AT_DUE, store.wall + store.rules.setup_seconds)
+    put_u32(draft, AT_NEXT_CHECK, store.wall + store.rules.setup_seconds)
     return draft
 
 
@@ -223,7 +223,7 @@ def record_after_2xx(
             event = SUCCESS_AFTER_BYE
         if get_u64(p, leg + LEG_ANSWERED):
             return None  # a retransmission, possibly crossing the BYE
-        if not TABLE[p[leg + LEG_STATE] * EVENT_COUNT + event]:
+        if not TRANSITION_TABLE[p[leg + LEG_STATE] * EVENT_COUNT + event]:
             return None
         if contact and _leg_contact(payload, leg) != contact:
             payload = copy_with_leg_string(payload, leg, LEG_CONTACT, contact)
@@ -256,7 +256,7 @@ def record_after_2xx(
     draft[leg + LEG_STATE] = CONFIRMED_NA
     draft[leg + LEG_FLAGS] |= callee.flags
     put_u64(draft, leg + LEG_ANSWERED, store.wall_ms)
-    if TABLE[p[AT_STATE] * EVENT_COUNT + event]:
+    if TRANSITION_TABLE[p[AT_STATE] * EVENT_COUNT + event]:
         _mark_answered(draft, store, response.status, cancelled)
     if event == SUCCESS_AFTER_BYE and store.rules.replicated:
         # Another node may have seen the first 2xx and its ACK. If not, the caller sends BYE again.
@@ -292,12 +292,12 @@ def _mark_answered(draft: bytearray, store: DialogStore, status: int, cancelled:
     put_u64(p, AT_ANSWERED, store.wall_ms)
     put_u64(p, AT_ENDED, 0)
     put_u32(p, AT_TIMEOUT, until)
-    put_u32(p, AT_DUE, min(until, store.wall + ACK_TIMEOUT_S))
+    put_u32(p, AT_NEXT_CHECK, min(until, store.wall + ACK_TIMEOUT_S))
     if not get_u32(p, AT_FLAGS) & END_REQUESTED:
         put_u16(p, AT_END_REASON, 0)
     put_u16(p, AT_END_CODE, status)
     flags = get_u32(p, AT_FLAGS) & ~(END_INFERENCE_FLAGS | ANSWER_INFERRED)
-    put_u32(p, AT_FLAGS, flags | RACE | CANCELLED if cancelled else flags)
+    put_u32(p, AT_FLAGS, flags | CANCEL_RACE | CANCELLED if cancelled else flags)
     schedule_early_check(draft, store)
 
 
@@ -317,9 +317,9 @@ def schedule_early_check(draft: bytearray, store: DialogStore) -> None:
     else:
         answered, interval = get_u64(p, AT_ANSWERED) // 1000, intervals.options_ping_interval_s
         due = answered + ((store.wall - answered) // interval + 1) * interval
-        if 0 < get_u32(p, AT_DUE) < due:
+        if 0 < get_u32(p, AT_NEXT_CHECK) < due:
             return
-    put_u32(p, AT_DUE, due)
+    put_u32(p, AT_NEXT_CHECK, due)
 
 
 def record_after_ack(
@@ -330,16 +330,16 @@ def record_after_ack(
     `has_missed_2xx` is True if the leg counts as answered only because of this ACK.
     """
     p = payload
-    if not TABLE[p[leg + LEG_STATE] * EVENT_COUNT + ACK]:
+    if not TRANSITION_TABLE[p[leg + LEG_STATE] * EVENT_COUNT + ACK]:
         return None
     if has_missed_2xx and p[leg + LEG_FLAGS] & LEG_HAS_BYE:  # the BYE was applied first
         bye_ms = get_u64(p, leg + LEG_ENDED) or store.wall_ms
         return record_after_bye_response(payload, store, leg, True, 0, OK, bye_ms, cancelled)
     draft = mutable_copy(payload)
     draft[leg + LEG_STATE] = CONFIRMED
-    if TABLE[p[AT_STATE] * EVENT_COUNT + ACK]:
+    if TRANSITION_TABLE[p[AT_STATE] * EVENT_COUNT + ACK]:
         draft[AT_STATE] = CONFIRMED
-        put_u32(draft, AT_DUE, get_u32(p, AT_TIMEOUT))
+        put_u32(draft, AT_NEXT_CHECK, get_u32(p, AT_TIMEOUT))
         schedule_early_check(draft, store)
     return draft
 
@@ -374,7 +374,7 @@ def record_after_bye_response(
     p = payload
     at = leg + (LEG_CALLER_CSEQ if from_caller else LEG_CSEQ)
     rises = cseq > get_u32(p, at)
-    ends = over and TABLE[p[leg + LEG_STATE] * EVENT_COUNT + BYE] != 0
+    ends = over and TRANSITION_TABLE[p[leg + LEG_STATE] * EVENT_COUNT + BYE] != 0
     if not ends and not rises and (not over or p[leg + LEG_FLAGS] & LEG_HAS_BYE):
         return None
     draft = mutable_copy(payload)
@@ -390,7 +390,9 @@ def record_after_bye_response(
     if ends:
         reason = DOWNSTREAM_BYE if from_caller else UPSTREAM_BYE
         ended_ms = max(bye_received_ms, get_u64(p, leg + LEG_ANSWERED))
-        if ended_ms > bye_received_ms and store.clock_step_ms() != read_step(payload, ANSWER_STEP):
+        if ended_ms > bye_received_ms and store.clock_step_ms() != read_clock_step(
+            payload, ANSWER_STEP_FIELD
+        ):
             ended_ms = bye_received_ms  # the clock was set back, which the duration allows for
         draft[leg + LEG_STATE] = DELETED
         put_u64(q, leg + LEG_ENDED, ended_ms)
@@ -399,8 +401,10 @@ def record_after_bye_response(
             mark_dialog_ended(draft, store, reason, ended_ms, cancelled)
             if status == REQUEST_TIMEOUT and store.rules.replicated:  # a peer may have the response
                 put_u32(q, AT_FLAGS, get_u32(q, AT_FLAGS) | END_INFERRED)
-        elif get_u32(q, AT_DUE) > store.wall + ACK_TIMEOUT_S:  # the remaining leg may lack its ACK
-            put_u32(q, AT_DUE, store.wall + ACK_TIMEOUT_S)
+        elif (
+            get_u32(q, AT_NEXT_CHECK) > store.wall + ACK_TIMEOUT_S
+        ):  # the remaining leg may lack its ACK
+            put_u32(q, AT_NEXT_CHECK, store.wall + ACK_TIMEOUT_S)
     return draft
 
 
@@ -414,7 +418,7 @@ def _has_missed_answer(payload: bytes, store: DialogStore, leg: int, from_caller
     p = payload
     if p[leg + LEG_STATE] != EARLY:
         return False
-    return not from_caller or get_u16(p, AT_OWNER) != store.rules.node
+    return not from_caller or get_u16(p, AT_OWNER_NODE) != store.rules.node
 
 
 def copy_with_implied_answer(
@@ -431,7 +435,7 @@ def copy_with_implied_answer(
     if store.rules.replicated:
         draft[leg + LEG_FLAGS] |= LEG_WITHOUT_2XX
     put_u64(draft, leg + LEG_ANSWERED, wall_ms)
-    if TABLE[p[AT_STATE] * EVENT_COUNT + SUCCESS]:
+    if TRANSITION_TABLE[p[AT_STATE] * EVENT_COUNT + SUCCESS]:
         _mark_answered(draft, store, OK, False)
         put_u64(draft, AT_ANSWERED, wall_ms)
         if is_inferred:
@@ -446,13 +450,15 @@ def mark_dialog_ended(
     p = draft
     end_all_legs(draft, reason, ended_ms)
     unanswered = get_u32(p, AT_FLAGS) & CLEANUP_PENDING
-    put_u32(p, AT_DUE, store.wall + (BYE_RECHECK_S if unanswered else store.rules.delete_delay))
+    put_u32(
+        p, AT_NEXT_CHECK, store.wall + (BYE_RECHECK_S if unanswered else store.rules.delete_delay)
+    )
     if cancelled:
         put_u32(p, AT_FLAGS, get_u32(p, AT_FLAGS) | CANCELLED)
 
 
 def copy_with_remote_target(
-    payload: bytes, leg: int, caller: bool, contact: bytes, reached: bytes
+    payload: bytes, leg: int, caller: bool, contact: bytes, real_address: bytes
 ) -> bytes:
     """Return the record with a new remote target and real address for one party."""
     if not contact:
@@ -460,13 +466,13 @@ def copy_with_remote_target(
     if caller:
         if read_dialog_string(payload, CONTACT) != contact:
             payload = copy_with_dialog_string(payload, CONTACT, contact)
-        if read_dialog_string(payload, REAL_ADDRESS) != reached:
-            payload = copy_with_dialog_string(payload, REAL_ADDRESS, reached)
+        if read_dialog_string(payload, REAL_ADDRESS) != real_address:
+            payload = copy_with_dialog_string(payload, REAL_ADDRESS, real_address)
         return payload
     if read_leg_string(payload, leg, LEG_CONTACT) != contact:
         payload = copy_with_leg_string(payload, leg, LEG_CONTACT, contact)
-    if read_leg_string(payload, leg, LEG_REAL_ADDRESS) != reached:
-        payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS, reached)
+    if read_leg_string(payload, leg, LEG_REAL_ADDRESS) != real_address:
+        payload = copy_with_leg_string(payload, leg, LEG_REAL_ADDRESS, real_address)
     return payload
 
 

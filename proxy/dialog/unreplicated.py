@@ -21,9 +21,9 @@ def placeholder_dialog(
 ) -> Dialog:
     """Return a stand-in `Dialog` for a call whose record has not yet been replicated to this node.
 
-    An ACK or BYE that is reported to it becomes an observation, and other changes are ignored.
-    Without a dialog ID, the caller's and the callee's tags may be given in either order.
-    `cseq_shift` is added to the CSeq of the caller's requests.
+    An ACK or BYE that is reported to the stand-in is kept and applied to the record later
+    (observations.py); other changes are ignored. Without a dialog ID, the caller's and the callee's
+    tags may be given in either order.
     """
     key = dialog_key(call_id, caller)
     ringing = Leg(callee, state=DialogState.EARLY, generated_cseq=cseq_shift)

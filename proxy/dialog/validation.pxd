@@ -13,4 +13,4 @@ cpdef bytes recipient_contact(Dialog dialog)
 cpdef tuple recipient_target_and_routes(Dialog dialog)
 cdef bytes _route_uri(bytes route)
 @cython.locals(a=Uri, b=Uri)
-cpdef bint is_same_user_and_host(bytes one, bytes other) except *
+cpdef bint is_same_user_and_host(bytes first_uri, bytes second_uri) except *

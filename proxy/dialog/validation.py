@@ -78,12 +78,12 @@ def _route_uri(route: bytes) -> bytes:
     return parse_name_addr(route).uri
 
 
-def is_same_user_and_host(one: bytes, other: bytes) -> bool:
+def is_same_user_and_host(first_uri: bytes, second_uri: bytes) -> bool:
     """Return True if two URIs have the same user, host and port."""
-    if one == other:
+    if first_uri == second_uri:
         return True
     try:
-        a, b = parse_uri(one), parse_uri(other)
+        a, b = parse_uri(first_uri), parse_uri(second_uri)
     except BadMessage:
         return False
     return (a.user, a.host, a.port) == (b.user, b.host, b.port)

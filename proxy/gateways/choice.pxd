@@ -6,8 +6,8 @@ from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.shm.gateway_table cimport GatewayTable
 from proxy.shm.mixing cimport fnv1a, mix64
 
-cdef int _WEIGHT, _LISTED, _BY_KEY, _NO_PRIORITY, _MAX_FULL_COMPARISON
-cdef double _UNIT_SCALE
+cdef int _ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY, _NO_PRIORITY, _MAX_FULL_COMPARISON
+cdef double _HASH_TO_UNIT_INTERVAL
 
 
 @cython.final
@@ -29,15 +29,15 @@ cdef class GatewaySelector:
     @cython.locals(first=list, last=int, mark=double, low=int, high=int, middle=int)
     cpdef Gateway _pick_first_choice(self)
     @cython.locals(size=Py_ssize_t, one=Py_ssize_t, other=Py_ssize_t)
-    cpdef list pick_two_random_gateways(self, list among)
+    cpdef list pick_two_random_gateways(self, list candidates)
     @cython.locals(total=double, mark=double, gateway=Gateway)
-    cpdef Gateway _pick_by_weight(self, list among)
+    cpdef Gateway _pick_by_weight(self, list candidates)
     @cython.locals(chosen=Gateway, highest=double, equals=int, score=double, gateway=Gateway)
-    cpdef Gateway _pick_best_score(self, list among)
+    cpdef Gateway _pick_best_score(self, list candidates)
     @cython.locals(calls=int)
     cpdef double _free_capacity_score(self, Gateway gateway) except *
     @cython.locals(chosen=Gateway, highest=uint64_t, drawn=uint64_t, gateway=Gateway)
-    cpdef Gateway _pick_by_key(self, list among)
+    cpdef Gateway _pick_by_key(self, list candidates)
 
 
-cdef double _rendezvous_score(uint64_t drawn, int weight) except *
+cdef double _rendezvous_score(uint64_t hash_value, int weight) except *

@@ -18,14 +18,18 @@ from proxy.shm.mixing import fnv1a, mix64
 if not cython.compiled:
     from math import log
 
-WEIGHT = 0  # random, in proportion to weight
-FREE = 1  # largest fraction of free capacity
-LISTED = 2  # configuration order
-ORDERS = {"weight": WEIGHT, "free": FREE, "listed": LISTED}
-BY_KEY = 3  # the same key always selects the same gateway
+ORDER_BY_WEIGHT = 0  # random, in proportion to weight
+ORDER_BY_FREE_CAPACITY = 1  # largest fraction of free capacity
+ORDER_AS_LISTED = 2  # configuration order
+ORDERS = {"weight": ORDER_BY_WEIGHT, "free": ORDER_BY_FREE_CAPACITY, "listed": ORDER_AS_LISTED}
+ORDER_BY_KEY = 3  # the same key always selects the same gateway
 
-_WEIGHT, _LISTED, _BY_KEY = WEIGHT, LISTED, BY_KEY  # C constants for compiled code
-_UNIT_SCALE = 1.0 / (1 << 53)
+_ORDER_BY_WEIGHT, _ORDER_AS_LISTED, _ORDER_BY_KEY = (
+    ORDER_BY_WEIGHT,
+    ORDER_AS_LISTED,
+    ORDER_BY_KEY,
+)  # C constants for compiled code
+_HASH_TO_UNIT_INTERVAL = 1.0 / (1 << 53)
 _NO_PRIORITY = 1 << 30  # a value above every real priority
 _MAX_FULL_COMPARISON = 4  # up to this many gateways, all are compared by free capacity
 
@@ -55,7 +59,7 @@ class GatewaySelector:
         self.first_choices = group.first_choices or group.compute_first_choices()
         self.cumulative_weights = group.cumulative_weights
         self.members = group.members
-        self.order = group.order if key is None else _BY_KEY
+        self.order = group.order if key is None else _ORDER_BY_KEY
         self.first_ignores_priority = group.first_ignores_priority
         self.table = table
         self.uniform = uniform
@@ -102,9 +106,11 @@ class GatewaySelector:
         if not best:
             return None
         chosen = best[0]
-        if len(best) > 1 and self.order != _LISTED:
+        if len(best) > 1 and self.order != _ORDER_AS_LISTED:
             chosen = (
-                self._pick_by_weight(best) if self.order == _WEIGHT else self._pick_best_score(best)
+                self._pick_by_weight(best)
+                if self.order == _ORDER_BY_WEIGHT
+                else self._pick_best_score(best)
             )
         self.tried.append(chosen)
         return chosen
@@ -113,9 +119,9 @@ class GatewaySelector:
         """Return the first-choice gateway, assuming that all gateways are available."""
         first = self.first_choices
         last = len(first) - 1
-        if last == 0 or self.order == _LISTED:
+        if last == 0 or self.order == _ORDER_AS_LISTED:
             return first[0]
-        if self.order != _WEIGHT:
+        if self.order != _ORDER_BY_WEIGHT:
             return self._pick_best_score(first)
         mark = self.uniform() * self.cumulative_weights[last]
         low, high = 0, last
@@ -127,32 +133,33 @@ class GatewaySelector:
                 low = middle + 1
         return first[low]
 
-    def _pick_by_weight(self, among: list[Gateway]) -> Gateway:
-        """Return a random gateway from `among`, in proportion to its weight."""
+    def _pick_by_weight(self, candidates: list[Gateway]) -> Gateway:
+        """Return a random gateway from `candidates`, in proportion to its weight."""
         total = 0
-        for gateway in among:
+        for gateway in candidates:
             total += gateway.weight
         mark = self.uniform() * total
-        for gateway in among:
+        for gateway in candidates:
             mark -= gateway.weight
             if mark < 0:
                 return gateway
-        return among[len(among) - 1]
+        return candidates[len(candidates) - 1]
 
-    def _pick_best_score(self, among: list[Gateway]) -> Gateway:
-        """Choose one gateway from `among`, by hashing the request's key or else by free capacity.
+    def _pick_best_score(self, candidates: list[Gateway]) -> Gateway:
+        """Choose one gateway from `candidates`, by hashing the request's key or else by free
+        capacity.
 
         Ties in capacity are broken at random. In a large set only two random gateways are compared,
         which is faster and still balances a hundred gateways about evenly.
         """
-        if self.order == _BY_KEY:
-            return self._pick_by_key(among)
-        if len(among) > _MAX_FULL_COMPARISON:
-            among = self.pick_two_random_gateways(among)
-        chosen = among[0]
+        if self.order == _ORDER_BY_KEY:
+            return self._pick_by_key(candidates)
+        if len(candidates) > _MAX_FULL_COMPARISON:
+            candidates = self.pick_two_random_gateways(candidates)
+        chosen = candidates[0]
         highest = -1.0e300
         equals = 0
-        for gateway in among:
+        for gateway in candidates:
             score = self._free_capacity_score(gateway)
             if score > highest:
                 highest = score
@@ -164,11 +171,11 @@ class GatewaySelector:
                     chosen = gateway
         return chosen
 
-    def _pick_by_key(self, among: list[Gateway]) -> Gateway:
+    def _pick_by_key(self, candidates: list[Gateway]) -> Gateway:
         """Return the gateway with the highest rendezvous hash score for the request's key."""
-        chosen = among[0]
+        chosen = candidates[0]
         highest = mix64(self.hash ^ chosen.hash)
-        for gateway in among:
+        for gateway in candidates:
             drawn = mix64(self.hash ^ gateway.hash)
             if gateway.weight == chosen.weight:
                 if drawn <= highest:
@@ -180,12 +187,12 @@ class GatewaySelector:
             chosen, highest = gateway, drawn
         return chosen
 
-    def pick_two_random_gateways(self, among: list[Gateway]) -> list[Gateway]:
+    def pick_two_random_gateways(self, candidates: list[Gateway]) -> list[Gateway]:
         """Return two different gateways chosen at random."""
-        size = len(among)
+        size = len(candidates)
         one = int(self.uniform() * size)
         other = int(self.uniform() * (size - 1))
-        return [among[one], among[other + (other >= one)]]
+        return [candidates[one], candidates[other + (other >= one)]]
 
     def _free_capacity_score(self, gateway: Gateway) -> float:
         """Return a gateway's fraction of free capacity.
@@ -199,8 +206,8 @@ class GatewaySelector:
         return -float(calls) / max(gateway.weight, 1)
 
 
-def _rendezvous_score(drawn: int, weight: int) -> float:
+def _rendezvous_score(hash_value: int, weight: int) -> float:
     """Return the weighted rendezvous score of a hash; twice the weight wins twice as often."""
     if weight < 1:
         return -1.0
-    return -weight / log(((drawn >> 11) + 0.5) * _UNIT_SCALE)
+    return -weight / log(((hash_value >> 11) + 0.5) * _HASH_TO_UNIT_INTERVAL)

@@ -19,9 +19,9 @@ LAYOUT = (
     "u32 holds for each time; u64 slots: hash at bit 32, place / 8 + 1; "
     "records: u32 key, u32 value, both padded to 8; text"
 )
-_SEED = 1
-_TIMES_AT = layout.HEADER_BYTES
-_HEAD = 8
+_HASH_SEED = 1
+_RECURRENCE_FLAGS_AT = layout.HEADER_BYTES
+_RECORD_HEADER_BYTES = 8
 MAX_PREFIX_DIGITS = 63  # maximum digits in a prefix
 
 
@@ -31,39 +31,42 @@ class RouteTable:
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
         words = layout.read_header(arena, KIND, LAYOUT).geometry
-        _, self._slots, self._slots_at, self._records_at = words[:4]
-        self._text_at, self._text_bytes, self._lengths = words[4:7]
+        _, self._bucket_count, self._buckets_at, self._records_at = words[:4]
+        self._text_at, self._text_bytes, self._prefix_length_mask = words[4:7]
         if self._text_at + self._text_bytes > arena.size:
             raise ShmError(f"{arena.path} has an inconsistent header")
 
     @staticmethod
     def create_table_file(
-        path: str | None, rules: Mapping[tuple[int, bytes], bytes], times: int, text: bytes
+        path: str | None,
+        rules: Mapping[tuple[int, bytes], bytes],
+        recurrence_count: int,
+        text: bytes,
     ) -> RouteTable:
         """Create the shared file with the prefix routing `rules`, which are keyed by (group,
         prefix).
 
-        `text` is additional data to store in the file. `times` is the number of time windows
-        (recurrences) that the rules refer to; all start as active.
+        `text` is additional data to store in the file. `recurrence_count` is the number of time
+        windows (recurrences) that the rules refer to; all start as active.
         """
         count = 8
         while count < 2 * len(rules):
             count *= 2
-        slots_at = _TIMES_AT + (4 * times + 7) // 8 * 8
+        slots_at = _RECURRENCE_FLAGS_AT + (4 * recurrence_count + 7) // 8 * 8
         records_at = slots_at + 8 * count
         text_at = records_at + sum(
-            _record_size(len(_key(*key)) + len(value)) for key, value in rules.items()
+            _record_size(len(_prefix_key(*key)) + len(value)) for key, value in rules.items()
         )
         size = text_at + len(text) + 8
         arena = Arena.anonymous(size) if path is None else Arena.create(path, size)
-        for number in range(times):
-            arena.put_u32(_TIMES_AT + 4 * number, 1)
+        for number in range(recurrence_count):
+            arena.put_u32(_RECURRENCE_FLAGS_AT + 4 * number, 1)
         slots = array("Q", bytes(8 * count))
         at = records_at
         lengths = 0
         for (group, prefix), value in rules.items():
-            key = _key(group, prefix)
-            hashed = hash64(key, _SEED)
+            key = _prefix_key(group, prefix)
+            hashed = hash64(key, _HASH_SEED)
             index = hashed % count
             while slots[index]:
                 index = (index + 1) % count
@@ -74,7 +77,7 @@ class RouteTable:
             lengths |= 1 << len(prefix)
         arena.put(slots_at, slots.tobytes())
         arena.put(text_at, text)
-        words = (times, count, slots_at, records_at, text_at, len(text), lengths)
+        words = (recurrence_count, count, slots_at, records_at, text_at, len(text), lengths)
         layout.write_header(arena, KIND, LAYOUT, words)
         return RouteTable(arena)
 
@@ -86,44 +89,46 @@ class RouteTable:
     def matching_prefixes(self, group: int, number: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield (prefix, value) for each prefix of `number` in a group, longest first."""
         for length in range(min(len(number), MAX_PREFIX_DIGITS), -1, -1):
-            if self._lengths >> length & 1:
+            if self._prefix_length_mask >> length & 1:
                 found = self.lookup_prefix(group, number[:length])
                 if found is not None:
                     yield number[:length], found
 
     def lookup_prefix(self, group: int, prefix: bytes) -> bytes | None:
         """Return the value stored for exactly this group and prefix, or None."""
-        key = _key(group, prefix)
-        hashed = hash64(key, _SEED)
-        index = hashed % self._slots
-        while word := self.arena.u64(self._slots_at + 8 * index):
+        key = _prefix_key(group, prefix)
+        hashed = hash64(key, _HASH_SEED)
+        index = hashed % self._bucket_count
+        while word := self.arena.u64(self._buckets_at + 8 * index):
             if word >> 32 == hashed >> 32:
                 at = self._records_at + 8 * ((word & 0xFFFFFFFF) - 1)
                 length = self.arena.u32(at)
-                if length == len(key) and self.arena.equals(at + _HEAD, key):
-                    return self.arena.copy(at + _HEAD + length, self.arena.u32(at + 4))
-            index = (index + 1) % self._slots
+                if length == len(key) and self.arena.equals(at + _RECORD_HEADER_BYTES, key):
+                    return self.arena.copy(
+                        at + _RECORD_HEADER_BYTES + length, self.arena.u32(at + 4)
+                    )
+            index = (index + 1) % self._bucket_count
         return None
 
-    def is_recurrence_active(self, time: int) -> bool:
-        """Return True if the time window of a routing rule applies now; `time` is the window's
+    def is_recurrence_active(self, index: int) -> bool:
+        """Return True if the time window of a routing rule applies now; `index` is the window's
         index.
         """
-        return self.arena.u32(_TIMES_AT + 4 * time) != 0
+        return self.arena.u32(_RECURRENCE_FLAGS_AT + 4 * index) != 0
 
-    def set_recurrence_active(self, time: int, holds: bool) -> None:
-        """Record whether the time window of a routing rule applies now; `time` is the window's
+    def set_recurrence_active(self, index: int, is_active: bool) -> None:
+        """Record whether the time window of a routing rule applies now; `index` is the window's
         index.
 
         Only the `timekeeper` process calls this.
         """
-        self.arena.put_u32(_TIMES_AT + 4 * time, holds)
+        self.arena.put_u32(_RECURRENCE_FLAGS_AT + 4 * index, is_active)
 
 
-def _key(group: int, prefix: bytes) -> bytes:
+def _prefix_key(group: int, prefix: bytes) -> bytes:
     return b"%d %b" % (group, prefix)
 
 
 def _record_size(length: int) -> int:
     """Return the size of a record with `length` bytes of data, with header and padding."""
-    return (_HEAD + length + 7) // 8 * 8
+    return (_RECORD_HEADER_BYTES + length + 7) // 8 * 8

@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
-from proxy.gateways.choice import LISTED
+from proxy.gateways.choice import ORDER_AS_LISTED
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.route_table import RouteTable
 
 BY_WEIGHT = "W"
-ALWAYS = -1
+ALWAYS_ACTIVE = -1
 
 Uniform = Callable[[], float]
 WeightedNames = list[tuple[str, int]]  # (name, weight) pairs; a carrier's name starts with #
@@ -25,7 +25,7 @@ class DynamicRoutingRule(NamedTuple):
 
     id: int
     priority: int
-    time: int  # index of its time recurrence, or `ALWAYS`
+    time: int  # index of its time recurrence, or `ALWAYS_ACTIVE`
     order: str  # "W" = by weight; otherwise in listed order
     listed: WeightedNames
     attrs: str = ""
@@ -47,7 +47,7 @@ class Routes(GatewaySet):
     def __init__(
         self, members: list[Gateway], prefix: str = "", rule: DynamicRoutingRule | None = None
     ) -> None:
-        super().__init__(members, LISTED)
+        super().__init__(members, ORDER_AS_LISTED)
         self.prefix = prefix
         self.rule = rule
         self.attrs = rule.attrs if rule else ""
@@ -92,7 +92,7 @@ class DynamicRouter:
             if not prefix and digits.startswith(b"+"):
                 break  # no rule matched with the +, so retry without it
             for rule in self._decode(value):  # in order of decreasing priority
-                if rule.time == ALWAYS or self.route_table.is_recurrence_active(rule.time):
+                if rule.time == ALWAYS_ACTIVE or self.route_table.is_recurrence_active(rule.time):
                     return prefix.decode(), rule
         return self.find_rule(number.lstrip("+"), group) if digits.startswith(b"+") else None
 
@@ -123,11 +123,11 @@ class DynamicRouter:
                 yield self.gateways[each]
 
 
-def order_destinations(listed: WeightedNames, order: str, uniform: Uniform) -> list[str]:
+def order_destinations(destinations: WeightedNames, order: str, uniform: Uniform) -> list[str]:
     """Return the names in listed order, or in weighted random order if `order` is "W"."""
     if order != BY_WEIGHT:
-        return [name for name, _ in listed]
-    left = list(listed)
+        return [name for name, _ in destinations]
+    left = list(destinations)
     drawn: list[str] = []
     while left:
         mark = uniform() * sum(weight for _, weight in left)

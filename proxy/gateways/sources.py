@@ -10,9 +10,9 @@ from proxy.gateways.gateway import Gateway
 from proxy.limits.source import Network
 from proxy.sip.address import Address
 
-ANY: Final = None  # wildcard for our listener or the gateway's port
-ANY_KEY: Final = (ANY, ANY)  # under which all gateways of a host are indexed
-CACHED_HOSTS: Final = 65_536
+WILDCARD: Final = None  # wildcard for our listener or the gateway's port
+WILDCARD_KEY: Final = (WILDCARD, WILDCARD)  # under which all gateways of a host are indexed
+MAX_CACHED_HOSTS: Final = 65_536
 SourceKey = tuple[bytes | None, int | None]
 
 
@@ -43,7 +43,7 @@ class SourceNetworks:
                 address = ipaddress.ip_address(host.strip(b"[]").decode())
             except ValueError:  # a host name
                 return ()
-            if len(self._cache) >= CACHED_HOSTS:
+            if len(self._cache) >= MAX_CACHED_HOSTS:
                 self._cache.clear()
             found = tuple(gateway for network, gateway in self.entries if address in network)
             self._cache[host] = found
@@ -83,7 +83,7 @@ class GatewaySources:
             places = self._by_host.get(address.host, {})
             for place in _source_keys(gateway, address):
                 places.get(place, {}).pop(gateway, None)
-            if not places.get(ANY_KEY):
+            if not places.get(WILDCARD_KEY):
                 self._by_host.pop(address.host, None)
         self._addresses[gateway] = found
         for address in found:
@@ -97,11 +97,14 @@ class GatewaySources:
 
     def gateways_at_host(self, host: bytes) -> set[Gateway]:
         """Return the gateways at an IP address."""
-        return {*self._by_host.get(host, {}).get(ANY_KEY, ()), *self._networks.gateways_at(host)}
+        return {
+            *self._by_host.get(host, {}).get(WILDCARD_KEY, ()),
+            *self._networks.gateways_at(host),
+        }
 
     def has_port(self, gateway: Gateway, host: bytes, port: int) -> bool:
         """Return True if one of a gateway's resolved addresses has this host and port."""
-        return gateway in self._by_host.get(host, {}).get((ANY, port), ())
+        return gateway in self._by_host.get(host, {}).get((WILDCARD, port), ())
 
     def find_gateway(self, source: Address, socket: bytes) -> Gateway | None:
         """Return the gateway at `source` for a request received on listener `socket`, or None.
@@ -112,9 +115,9 @@ class GatewaySources:
         places = self._by_host.get(source.host)
         if places is None:
             return self._networks.find_gateway(source.host, socket) if self._has_networks else None
-        found = places.get(ANY_KEY, {})
+        found = places.get(WILDCARD_KEY, {})
         if len(found) > 1:
-            for place in ((socket, source.port), (socket, ANY), (ANY, source.port)):
+            for place in ((socket, source.port), (socket, WILDCARD), (WILDCARD, source.port)):
                 if places.get(place):
                     found = places[place]
                     break
@@ -126,4 +129,4 @@ class GatewaySources:
 def _source_keys(gateway: Gateway, address: Address) -> tuple[SourceKey, ...]:
     """Return all (listener, port) keys under which a gateway's address is indexed."""
     own, port = gateway.socket, address.port
-    return (own, port), (own, ANY), (ANY, port), (ANY, ANY)
+    return (own, port), (own, WILDCARD), (WILDCARD, port), (WILDCARD, WILDCARD)

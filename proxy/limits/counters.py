@@ -14,7 +14,7 @@ from typing import Final
 
 MEASURES_AT: Final = 256  # first column reserved for the message counts and latency histograms
 MEASURES: Final = 1_320  # number of reserved columns
-_names: list[str] = []
+_counter_names: list[str] = []
 
 
 def column_of(index: int) -> int:
@@ -24,8 +24,8 @@ def column_of(index: int) -> int:
 
 def counter(name: str) -> int:
     """Register a counter and return its shared memory column."""
-    _names.append(name)
-    return column_of(len(_names) - 1)
+    _counter_names.append(name)
+    return column_of(len(_counter_names) - 1)
 
 
 # core
@@ -569,7 +569,7 @@ STIR_CERTIFICATE_FETCHES: Final = counter("sipherd:stir_certificate_fetches")
 STIR_CERTIFICATE_FAILURES: Final = counter("sipherd:stir_certificate_failures")
 """STIR/SHAKEN certificates that could not be fetched or were rejected."""
 
-NAMES: Final = tuple(_names)
+NAMES: Final = tuple(_counter_names)
 COUNT: Final = len(NAMES)
 BY_NAME: Final = {name: column_of(place) for place, name in enumerate(NAMES)}
 # Gauges are reset to 0 in the row of a process that has exited.

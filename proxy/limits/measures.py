@@ -31,28 +31,31 @@ METHODS: Final = (
     "other",
 )
 METHOD_COUNT: Final = len(METHODS)
-FIRST_CODE: Final = 100
+FIRST_STATUS_CODE: Final = 100
 STATUS_CODE_COUNT: Final = 600  # 100 to 699
 
 # Message classes with their own processing time histogram.
 MESSAGE_CLASSES: Final = ("REGISTER", "INVITE", "OPTIONS", "other request", "response")
-CLASS_COUNT: Final = len(MESSAGE_CLASSES)
+MESSAGE_CLASS_COUNT: Final = len(MESSAGE_CLASSES)
 # Upper bounds of the histogram buckets in microseconds; one more bucket holds the rest.
 BUCKET_BOUNDS_US: Final = (
     *(100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000),
     *(100_000, 250_000, 500_000, 1_000_000),
 )
-SLOW_US: Final = 100_000  # a bucket bound; messages and queries that take longer count as slow
+# a bucket bound; messages and queries that take longer count as slow
+SLOW_THRESHOLD_US: Final = 100_000
 BUCKET_COUNT: Final = len(BUCKET_BOUNDS_US) + 1
 HISTOGRAM_COLUMNS: Final = BUCKET_COUNT + 1  # buckets plus the sum in microseconds
 
-RECEIVED_METHOD: Final = counters.MEASURES_AT
-SENT_METHOD: Final = RECEIVED_METHOD + METHOD_COUNT
-RECEIVED_CODE: Final = SENT_METHOD + METHOD_COUNT
-SENT_CODE: Final = RECEIVED_CODE + STATUS_CODE_COUNT
-QUEUE_TIME_COLUMN: Final = SENT_CODE + STATUS_CODE_COUNT  # first column of the queue time histogram
+RECEIVED_BY_METHOD_COLUMN: Final = counters.MEASURES_AT
+SENT_BY_METHOD_COLUMN: Final = RECEIVED_BY_METHOD_COLUMN + METHOD_COUNT
+RECEIVED_BY_STATUS_COLUMN: Final = SENT_BY_METHOD_COLUMN + METHOD_COUNT
+SENT_BY_STATUS_COLUMN: Final = RECEIVED_BY_STATUS_COLUMN + STATUS_CODE_COUNT
+QUEUE_TIME_COLUMN: Final = (
+    SENT_BY_STATUS_COLUMN + STATUS_CODE_COUNT
+)  # first column of the queue time histogram
 # first column of the histograms, one per message class
 PROCESSING_TIME_COLUMN: Final = QUEUE_TIME_COLUMN + HISTOGRAM_COLUMNS
-END_COLUMN: Final = PROCESSING_TIME_COLUMN + CLASS_COUNT * HISTOGRAM_COLUMNS
+END_COLUMN: Final = PROCESSING_TIME_COLUMN + MESSAGE_CLASS_COUNT * HISTOGRAM_COLUMNS
 # total, including the counters
 TOTAL_COLUMNS: Final = max(END_COLUMN, *(column + 1 for column in counters.BY_NAME.values()))

@@ -4,13 +4,13 @@ ctypedef const unsigned char *Bytes
 
 cdef int _ADMIT, _REFUSE, _DROP
 cdef int AGED_DELAY_FACTOR
-cdef double UPDATE_INTERVAL_S, INTEGRAL_GAIN, PROPORTIONAL_GAIN, PRESSURE_DECAY, MAX_INTERVAL_S
+cdef double UPDATE_INTERVAL_S, INTEGRAL_GAIN, PROPORTIONAL_GAIN, SHED_FRACTION_DECAY, MAX_INTERVAL_S
 cdef double INFINITE_DELAY_S
 cdef tuple _SHED_ORDER, _PRIORITY_GROUPS
-cdef dict _COSTS
+cdef dict _COST_BY_REQUEST_KIND
 cdef int _REQUEST_KIND_COUNT, _HASH_RANGE
 cdef Py_ssize_t _HASHED_BYTES
-cdef unsigned int _HASH_MULTIPLIER, _MASK
+cdef unsigned int _HASH_MULTIPLIER, _MASK32
 
 @cython.locals(p=Bytes, size=Py_ssize_t, at=Py_ssize_t, value="unsigned int", word="unsigned int")
 cpdef unsigned int shedding_hash(bytes data, unsigned int salt) except? 0
@@ -22,17 +22,17 @@ cdef class LoadShedder:
     cdef readonly unsigned int retry_after
     cdef public double pressure, silent_drop_fraction
     cdef public bint active
-    cdef public bint is_aged, is_late
-    cdef public long long aged_before_ns, late_before_ns
+    cdef public bint is_too_old_to_serve, is_too_old_to_reject
+    cdef public long long serve_cutoff_ns, reject_cutoff_ns
     cdef readonly double delay
     cdef public long long shed_count
     cdef double _min_delay, _previous_min_delay, _updated_at
     cdef int thresholds[6]
-    cdef long long offered_counts[6]
+    cdef long long request_counts_by_kind[6]
     cdef double smoothed_loads[6]
     cpdef apply_settings(self, object rules)
-    cpdef observe_queue_delay(self, double waited, double standing, double now)
-    cpdef set_age_cutoffs(self, double waited, double standing, long long now_ns)
+    cpdef observe_queue_delay(self, double oldest_age_s, double standing_delay_s, double now)
+    cpdef set_age_cutoffs(self, double oldest_age_s, double standing_delay_s, long long now_ns)
     cpdef classify_message_age(self, long long received_ns)
     @cython.locals(elapsed=double, delay=double, change=double)
     cpdef _update_pressure(self, double now)

@@ -37,18 +37,18 @@ DROP: Final = 2  # the request is stale, or there is no capacity to respond
 UPDATE_INTERVAL_S: Final = 0.05  # seconds between controller updates
 INTEGRAL_GAIN: Final = 12.5  # pressure change per second, per second of excess delay
 PROPORTIONAL_GAIN: Final = 5.0  # critically damped with the integral gain; time constant 0.2 s
-PRESSURE_DECAY: Final = 0.93  # pressure factor after an interval without a queue, as in PIE
+SHED_FRACTION_DECAY: Final = 0.93  # pressure factor after an interval without a queue, as in PIE
 MAX_INTERVAL_S: Final = 0.2  # cap on the elapsed time used in an update
 HASH_RANGE: Final = 65_536  # exclusive upper bound of the 16-bit hash value
 HASHED_BYTES: Final = 256  # the first line and the topmost Via, with its branch
 INFINITE_DELAY_S: Final = 1_000.0  # seconds; longer than any real queueing delay
 HASH_MULTIPLIER: Final = 0x9E3779B1
-MASK: Final = 0xFFFFFFFF
+MASK32: Final = 0xFFFFFFFF
 
 # Shedding order, and the cost of each request class relative to an OPTIONS.
 _SHED_ORDER = (OPTIONS, REGISTER, INVITE, OTHER, REFRESH)
 _PRIORITY_GROUPS = ((OPTIONS,), (REGISTER, INVITE, OTHER), (REFRESH,))
-_COSTS = {OPTIONS: 1, REGISTER: 1, INVITE: 7, OTHER: 3, REFRESH: 1}
+_COST_BY_REQUEST_KIND = {OPTIONS: 1, REGISTER: 1, INVITE: 7, OTHER: 3, REFRESH: 1}
 _ADMIT = ADMIT
 _REFUSE = REFUSE
 _DROP = DROP
@@ -56,7 +56,7 @@ _REQUEST_KIND_COUNT = REQUEST_KIND_COUNT
 _HASH_RANGE = HASH_RANGE
 _HASHED_BYTES = HASHED_BYTES
 _HASH_MULTIPLIER = HASH_MULTIPLIER
-_MASK = MASK
+_MASK32 = MASK32
 
 
 def shedding_hash(data: bytes, salt: int) -> int:
@@ -70,7 +70,7 @@ def shedding_hash(data: bytes, salt: int) -> int:
     at = 0
     while at < size:
         word = p[at] << 24 | p[at + 1] << 16 | p[at + 2] << 8 | p[at + 3]
-        value = ((value ^ word) * _HASH_MULTIPLIER) & _MASK
+        value = ((value ^ word) * _HASH_MULTIPLIER) & _MASK32
         value ^= value >> 15
         at += 4
     return value
@@ -93,17 +93,17 @@ class LoadShedder:
     """The overload controller of one worker, which decides whether to shed a new request.
 
     It receives the queueing delay in every loop iteration. A message received before
-    `aged_before_ns` is too old to be served in time; one received before `late_before_ns` is too
+    `serve_cutoff_ns` is too old to be served in time; one received before `reject_cutoff_ns` is too
     old to get any response. Both are 0 while no message is that old.
     """
 
     def __init__(self, rules: OverloadRules, salt: int = 0) -> None:
-        self.salt = salt & MASK
+        self.salt = salt & MASK32
         self.pressure = 0.0
         self.silent_drop_fraction = 0.0  # fraction of shed requests that get no response
         self.active = False  # True if requests may be shed now
-        self.is_aged = self.is_late = False  # for the current message
-        self.aged_before_ns = self.late_before_ns = 0
+        self.is_too_old_to_serve = self.is_too_old_to_reject = False  # for the current message
+        self.serve_cutoff_ns = self.reject_cutoff_ns = 0
         self.delay = 0.0  # standing queue delay in seconds
         self.shed_count = 0  # since the last controller update
         self._min_delay = INFINITE_DELAY_S
@@ -111,11 +111,11 @@ class LoadShedder:
         self._updated_at = 0.0
         if not cython.compiled:
             self.thresholds = [0] * REQUEST_KIND_COUNT
-            self.offered_counts = [0] * REQUEST_KIND_COUNT
+            self.request_counts_by_kind = [0] * REQUEST_KIND_COUNT
             self.smoothed_loads = [0.0] * REQUEST_KIND_COUNT
         for kind in range(REQUEST_KIND_COUNT):
             self.thresholds[kind] = 0
-            self.offered_counts[kind] = 0
+            self.request_counts_by_kind[kind] = 0
             self.smoothed_loads[kind] = 0.0
         self.apply_settings(rules)
 
@@ -126,41 +126,45 @@ class LoadShedder:
         self.max_reject_rate = rules.max_reject_rate
         self.retry_after = rules.retry_after
 
-    def observe_queue_delay(self, waited: float, standing: float, now: float) -> None:
+    def observe_queue_delay(self, oldest_age_s: float, standing_delay_s: float, now: float) -> None:
         """Report the queueing delays of one event loop iteration to the overload controller.
 
-        The controller periodically recomputes from them how much load to shed. `waited` is the age
-        of the oldest message, and `standing` is the age of the oldest message in a queue that was
-        not drained, both in seconds.
+        The controller periodically recomputes from them how much load to shed. `oldest_age_s` is
+        the age of the oldest message, and `standing_delay_s` is the age of the oldest message in a
+        queue that was not drained.
         """
-        if standing < self._min_delay:
-            self._min_delay = standing
+        if standing_delay_s < self._min_delay:
+            self._min_delay = standing_delay_s
         if now >= self._updated_at + UPDATE_INTERVAL_S:
             self._update_pressure(now)
-        self.active = self.pressure > 0 or standing > self.target_delay or waited > self.stale_after
+        self.active = (
+            self.pressure > 0
+            or standing_delay_s > self.target_delay
+            or oldest_age_s > self.stale_after
+        )
 
-    def set_age_cutoffs(self, waited: float, standing: float, now_ns: int) -> None:
+    def set_age_cutoffs(self, oldest_age_s: float, standing_delay_s: float, now_ns: int) -> None:
         """Compute the arrival times before which queued messages count as too old to be served.
 
-        The cutoffs apply to the current event loop iteration. `waited` is the age of the oldest
-        message, and `standing` is the age of the oldest message in a queue that could not be
-        drained, both in seconds.
+        The cutoffs apply to the current event loop iteration. `oldest_age_s` is the age of the
+        oldest message, and `standing_delay_s` is the age of the oldest message in a queue that
+        could not be drained.
         """
-        self.is_aged = self.is_late = False
-        self.late_before_ns = (
-            now_ns - int(self.stale_after * 1e9) if waited > self.stale_after else 0
+        self.is_too_old_to_serve = self.is_too_old_to_reject = False
+        self.reject_cutoff_ns = (
+            now_ns - int(self.stale_after * 1e9) if oldest_age_s > self.stale_after else 0
         )
-        self.aged_before_ns = self.late_before_ns
-        if self.pressure > 0 and standing > AGED_DELAY_FACTOR * self.target_delay:
-            self.aged_before_ns = now_ns - int(AGED_DELAY_FACTOR * self.target_delay * 1e9)
+        self.serve_cutoff_ns = self.reject_cutoff_ns
+        if self.pressure > 0 and standing_delay_s > AGED_DELAY_FACTOR * self.target_delay:
+            self.serve_cutoff_ns = now_ns - int(AGED_DELAY_FACTOR * self.target_delay * 1e9)
 
     def classify_message_age(self, received_ns: int) -> None:
         """Record whether the current message has been queued for too long to be served.
 
         `received_ns` is its receive time, or 0 if the kernel gave no timestamp.
         """
-        self.is_aged = 0 < received_ns < self.aged_before_ns
-        self.is_late = 0 < received_ns < self.late_before_ns
+        self.is_too_old_to_serve = 0 < received_ns < self.serve_cutoff_ns
+        self.is_too_old_to_reject = 0 < received_ns < self.reject_cutoff_ns
 
     def _update_pressure(self, now: float) -> None:
         """Recompute the fraction of new requests to shed from the recent queueing delay.
@@ -174,7 +178,7 @@ class LoadShedder:
             change = INTEGRAL_GAIN * elapsed * (delay - self.target_delay)
             change += PROPORTIONAL_GAIN * (delay - self.delay)
             if delay <= 0 and self.delay <= 0:
-                self.pressure *= PRESSURE_DECAY
+                self.pressure *= SHED_FRACTION_DECAY
             self.pressure = min(max(self.pressure + change, 0.0), 1.0)
         self.delay = delay
         self._previous_min_delay = self._min_delay
@@ -199,9 +203,10 @@ class LoadShedder:
         total = 0.0
         for kind in _SHED_ORDER:
             self.smoothed_loads[kind] = (
-                self.smoothed_loads[kind] + self.offered_counts[kind] * _COSTS[kind]
+                self.smoothed_loads[kind]
+                + self.request_counts_by_kind[kind] * _COST_BY_REQUEST_KIND[kind]
             ) / 2
-            self.offered_counts[kind] = 0
+            self.request_counts_by_kind[kind] = 0
             total += self.smoothed_loads[kind]
         left = self.pressure * total
         for rank in _PRIORITY_GROUPS:
@@ -223,11 +228,11 @@ class LoadShedder:
         """
         if kind <= 0 or kind >= _REQUEST_KIND_COUNT:
             return _ADMIT
-        self.offered_counts[kind] += 1
-        if self.is_late:
+        self.request_counts_by_kind[kind] += 1
+        if self.is_too_old_to_reject:
             return _DROP
         place = request_hash >> 16
-        threshold = _HASH_RANGE if self.is_aged else self.thresholds[kind]
+        threshold = _HASH_RANGE if self.is_too_old_to_serve else self.thresholds[kind]
         if place >= threshold:
             return _ADMIT
         self.shed_count += 1

@@ -19,26 +19,26 @@ cdef class BindingUpdate:
     cpdef bint is_binding_updated(self, Binding binding)
 
 
-@cython.locals(plan=BindingUpdate, binding=Binding, contact=ContactValue)
+@cython.locals(update=BindingUpdate, binding=Binding, contact=ContactValue)
 cpdef BindingUpdate compute_binding_update(list live, Registration registration)
 @cython.locals(uri=Uri, seconds="long long", binding=Binding)
-cdef _apply_contact(BindingUpdate plan, ContactValue contact, Registration wanted)
+cdef _apply_contact(BindingUpdate update, ContactValue contact, Registration registration)
 @cython.locals(binding=Binding)
 cdef Binding _identity_binding(ContactValue contact)
-cdef int _remove(BindingUpdate plan, Binding binding) except -1
-cdef bint _has_moved(Binding binding, Uri uri, Registration wanted) except *
+cdef int _remove_binding(BindingUpdate update, Binding binding) except -1
+cdef bint _has_moved(Binding binding, Uri uri, Registration registration) except *
 @cython.locals(uri=Uri)
 cdef bytes _contact_hostport(bytes contact)
 @cython.locals(new=Binding, old=Binding)
-cdef int _remove_old_addresses(BindingUpdate plan, Registration wanted) except -1
+cdef int _remove_old_addresses(BindingUpdate update, Registration registration) except -1
 cdef bint _is_retransmission(Binding binding, ContactValue contact, long long seconds,
-                     Registration wanted) except -1
+                     Registration registration) except -1
 @cython.locals(reg_id="long long", instance=bytes, binding=Binding, woken=Binding)
-cdef Binding _find_binding(list bindings, ContactValue contact, Uri uri, Registration wanted)
-cdef bint _is_equal(bytes stored, Uri uri) except -1
+cdef Binding _find_binding(list bindings, ContactValue contact, Uri uri, Registration registration)
+cdef bint _is_same_contact_uri(bytes stored, Uri uri) except -1
 @cython.locals(rules=RegistrarRules)
-cdef int _update_binding(Binding binding, ContactValue contact, Registration wanted) except -1
+cdef int _update_binding(Binding binding, ContactValue contact, Registration registration) except -1
 @cython.locals(
     rules=RegistrarRules, surplus=Py_ssize_t, own=list, others=list, old=list, binding=Binding
 )
-cdef int _evict_bindings(BindingUpdate plan, Registration wanted) except -1
+cdef int _evict_bindings(BindingUpdate update, Registration registration) except -1

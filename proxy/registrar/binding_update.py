@@ -61,58 +61,60 @@ class BindingUpdate:
 
 def compute_binding_update(live: list[Binding], registration: Registration) -> BindingUpdate:
     """Apply a REGISTER to the live bindings; raise `BadMessage` if it must be rejected."""
-    plan = BindingUpdate(live)
+    update = BindingUpdate(live)
     if registration.has_wildcard_contact:
         for binding in live:
             if binding.call_id == registration.call_id and registration.cseq <= binding.cseq:
-                raise _out_of_order()
-        plan.removed = len(live)
-        plan.bindings = []
+                raise _cseq_out_of_order_error()
+        update.removed = len(live)
+        update.bindings = []
         if registration.rules.replicated:
-            plan.unknown_removals = wildcard_bindings()
-        return plan
+            update.unknown_removals = wildcard_bindings()
+        return update
     for contact in registration.contacts:
-        _apply_contact(plan, contact, registration)
-    if plan.retransmitted and plan.has_changes:
+        _apply_contact(update, contact, registration)
+    if update.retransmitted and update.has_changes:
         # Only some contacts are known with this CSeq, so it is out of order, not a retransmission.
-        raise _out_of_order()
-    if plan.added:
-        _remove_old_addresses(plan, registration)
-        if len(plan.bindings) > registration.rules.max_contacts:
-            _evict_bindings(plan, registration)
-    return plan
+        raise _cseq_out_of_order_error()
+    if update.added:
+        _remove_old_addresses(update, registration)
+        if len(update.bindings) > registration.rules.max_contacts:
+            _evict_bindings(update, registration)
+    return update
 
 
-def _apply_contact(plan: BindingUpdate, contact: ContactValue, wanted: Registration) -> None:
+def _apply_contact(
+    update: BindingUpdate, contact: ContactValue, registration: Registration
+) -> None:
     uri = validate_contact(contact)
-    seconds = wanted.requested_expires(contact)
-    binding = _find_binding(plan.bindings, contact, uri, wanted)
-    if binding is not None and seconds == 0 and _has_moved(binding, uri, wanted):
+    seconds = registration.requested_expires(contact)
+    binding = _find_binding(update.bindings, contact, uri, registration)
+    if binding is not None and seconds == 0 and _has_moved(binding, uri, registration):
         return
     if (
         binding is not None
-        and not plan.is_binding_updated(binding)
-        and _is_retransmission(binding, contact, seconds, wanted)
+        and not update.is_binding_updated(binding)
+        and _is_retransmission(binding, contact, seconds, registration)
     ):
-        plan.retransmitted += 1
+        update.retransmitted += 1
         return
     if seconds == 0:
         # Removing a contact that is not bound succeeds.
         if binding is not None:
-            _remove(plan, binding)
-        elif wanted.rules.replicated:
-            plan.unknown_removals.append(_identity_binding(contact))
+            _remove_binding(update, binding)
+        elif registration.rules.replicated:
+            update.unknown_removals.append(_identity_binding(contact))
         return
     if binding is None:
         binding = Binding(contact.uri)
-        binding.extensions[REGISTERED_SINCE] = b"%d" % wanted.now
-        plan.bindings.append(binding)
-        plan.added += 1
-    elif binding.received != wanted.received or binding.contact != contact.uri:
-        plan.moved += 1
-    if not plan.is_binding_updated(binding):
-        plan.changed.append(binding)
-    _update_binding(binding, contact, wanted)
+        binding.extensions[REGISTERED_SINCE] = b"%d" % registration.now
+        update.bindings.append(binding)
+        update.added += 1
+    elif binding.received != registration.received or binding.contact != contact.uri:
+        update.moved += 1
+    if not update.is_binding_updated(binding):
+        update.changed.append(binding)
+    _update_binding(binding, contact, registration)
 
 
 def _identity_binding(contact: ContactValue) -> Binding:
@@ -123,24 +125,24 @@ def _identity_binding(contact: ContactValue) -> Binding:
     return binding
 
 
-def _remove(plan: BindingUpdate, binding: Binding) -> None:
-    plan.bindings = [other for other in plan.bindings if other is not binding]
-    plan.changed = [other for other in plan.changed if other is not binding]
-    plan.removed += 1
+def _remove_binding(update: BindingUpdate, binding: Binding) -> None:
+    update.bindings = [other for other in update.bindings if other is not binding]
+    update.changed = [other for other in update.changed if other is not binding]
+    update.removed += 1
 
 
-def _has_moved(binding: Binding, uri: Uri, wanted: Registration) -> bool:
+def _has_moved(binding: Binding, uri: Uri, registration: Registration) -> bool:
     """Return True if a REGISTER removes an old Contact of a flow that already has a new one.
 
     The binding must then be kept. A phone whose address changes binds the new contact and removes
     the old one, in one request or two. Both contacts identify the same flow.
     """
-    if _is_equal(binding.contact, uri):
+    if _is_same_contact_uri(binding.contact, uri):
         return False
-    if binding.call_id == wanted.call_id and binding.cseq == wanted.cseq:
+    if binding.call_id == registration.call_id and binding.cseq == registration.cseq:
         return True
     where = binding.path or binding.received or _contact_hostport(binding.contact)
-    return where == (wanted.path or wanted.source.uri_target)
+    return where == (registration.path or registration.source.uri_target)
 
 
 def _contact_hostport(contact: bytes) -> bytes:
@@ -152,51 +154,52 @@ def _contact_hostport(contact: bytes) -> bytes:
     return uri.hostport if uri.port else uri.hostport + b":%d" % SIP_PORT
 
 
-def _remove_old_addresses(plan: BindingUpdate, wanted: Registration) -> None:
+def _remove_old_addresses(update: BindingUpdate, registration: Registration) -> None:
     """Remove a phone's bindings at other addresses, matched by +sip.instance.
 
     Bindings with a reg-id are flows, which may coexist and are matched separately.
     """
-    for new in list(plan.changed):
+    for new in list(update.changed):
         if not new.instance or new.reg_id:
             continue
-        for old in list(plan.bindings):
+        for old in list(update.bindings):
             if (
                 old.reg_id == 0
                 and old.instance.lower() == new.instance.lower()
-                and not plan.is_binding_updated(old)
+                and not update.is_binding_updated(old)
                 and _contact_hostport(old.contact) != _contact_hostport(new.contact)
             ):
-                if old.call_id == wanted.call_id and old.cseq >= wanted.cseq:
-                    raise _out_of_order()  # a delayed request from the phone's previous address
-                _remove(plan, old)
+                if old.call_id == registration.call_id and old.cseq >= registration.cseq:
+                    # a delayed request from the phone's previous address
+                    raise _cseq_out_of_order_error()
+                _remove_binding(update, old)
 
 
 def _is_retransmission(
-    binding: Binding, contact: ContactValue, seconds: int, wanted: Registration
+    binding: Binding, contact: ContactValue, seconds: int, registration: Registration
 ) -> bool:
     """Return True if a REGISTER is a retransmission of the one that last updated `binding`.
 
     Raise `BadMessage` if its CSeq is out of order.
     """
-    if binding.call_id != wanted.call_id or wanted.cseq > binding.cseq:
+    if binding.call_id != registration.call_id or registration.cseq > binding.cseq:
         return False
     if (
-        wanted.cseq < binding.cseq
+        registration.cseq < binding.cseq
         or seconds == 0
         or binding.contact != contact.uri
-        or wanted.now - binding.modified > wanted.rules.cseq_delay
+        or registration.now - binding.modified > registration.rules.cseq_delay
     ):
-        raise _out_of_order()
+        raise _cseq_out_of_order_error()
     return True
 
 
-def _out_of_order() -> BadMessage:
+def _cseq_out_of_order_error() -> BadMessage:
     return BadMessage("CSeq Out of Order", 500)
 
 
 def _find_binding(
-    bindings: list[Binding], contact: ContactValue, uri: Uri, wanted: Registration
+    bindings: list[Binding], contact: ContactValue, uri: Uri, registration: Registration
 ) -> Binding | None:
     """Return the binding that `contact` refers to, or None.
 
@@ -204,8 +207,8 @@ def _find_binding(
     5626 §6), then any contact by URI (RFC 3261 §10.3, step 7).
     """
     reg_id = contact_reg_id(contact)
-    if wanted.push_tokens and contact.uri in wanted.push_tokens and not reg_id:
-        woken = find_push_binding(bindings, contact, wanted.push_tokens[contact.uri])
+    if registration.push_tokens and contact.uri in registration.push_tokens and not reg_id:
+        woken = find_push_binding(bindings, contact, registration.push_tokens[contact.uri])
         if woken is not None:
             return woken
     if reg_id:
@@ -216,70 +219,70 @@ def _find_binding(
     for binding in bindings:
         if reg_id and binding.reg_id:
             continue  # two flows may share one URI
-        if wanted.rules.match_call_id and binding.call_id != wanted.call_id:
+        if registration.rules.match_call_id and binding.call_id != registration.call_id:
             continue
-        if binding.contact == contact.uri or _is_equal(binding.contact, uri):
+        if binding.contact == contact.uri or _is_same_contact_uri(binding.contact, uri):
             return binding
     return None
 
 
-def _is_equal(stored: bytes, uri: Uri) -> bool:
+def _is_same_contact_uri(stored: bytes, uri: Uri) -> bool:
     try:
         return uri_equal(parse_uri(stored), uri)
     except BadMessage:
         return False  # added manually, without validation
 
 
-def _update_binding(binding: Binding, contact: ContactValue, wanted: Registration) -> None:
-    rules = wanted.rules
+def _update_binding(binding: Binding, contact: ContactValue, registration: Registration) -> None:
+    rules = registration.rules
     binding.contact = contact.uri
-    binding.call_id = wanted.call_id
-    binding.cseq = wanted.cseq
-    binding.received = wanted.received
-    binding.socket = wanted.socket
-    binding.path = wanted.path
+    binding.call_id = registration.call_id
+    binding.cseq = registration.cseq
+    binding.received = registration.received
+    binding.socket = registration.socket
+    binding.path = registration.path
     binding.instance = contact.instance
     binding.reg_id = contact_reg_id(contact)
-    binding.user_agent = wanted.user_agent
-    binding.methods = wanted.methods
+    binding.user_agent = registration.user_agent
+    binding.methods = registration.methods
     binding.q = contact.q
-    binding.modified = wanted.now
-    binding.expires = wanted.expiry_time(contact)
+    binding.modified = registration.now
+    binding.expires = registration.expiry_time(contact)
     binding.origin = rules.node
     binding.is_unresponsive = False
     binding.tag = rules.tag
-    if hosts := wanted.source_hosts_to_store(contact):
+    if hosts := registration.source_hosts_to_store(contact):
         binding.extensions[REGISTERED_FROM] = hosts
     else:
         binding.extensions.pop(REGISTERED_FROM, None)
-    if wanted.push_tokens or PUSH_TOKEN in binding.extensions:
-        set_push_token(binding, wanted.push_tokens.get(contact.uri, b""))
-    if wanted.received:
+    if registration.push_tokens or PUSH_TOKEN in binding.extensions:
+        set_push_token(binding, registration.push_tokens.get(contact.uri, b""))
+    if registration.received:
         binding.flags |= BEHIND_NAT
     else:
         binding.flags &= ~BEHIND_NAT
 
 
-def _evict_bindings(plan: BindingUpdate, wanted: Registration) -> None:
+def _evict_bindings(update: BindingUpdate, registration: Registration) -> None:
     """Evict the oldest bindings that this REGISTER does not mention, or reject it with 503.
 
     Bindings with the same Call-ID belong to the same phone (RFC 3261 §10.2). They are evicted
     first, even if evicting other phones' bindings is not allowed.
     """
-    rules = wanted.rules
-    surplus = len(plan.bindings) - rules.max_contacts
+    rules = registration.rules
+    surplus = len(update.bindings) - rules.max_contacts
     own: list[Binding] = []
     others: list[Binding] = []
-    for binding in plan.bindings:
-        if not plan.is_binding_updated(binding):
-            (own if binding.call_id == wanted.call_id else others).append(binding)
+    for binding in update.bindings:
+        if not update.is_binding_updated(binding):
+            (own if binding.call_id == registration.call_id else others).append(binding)
     own.sort(key=_age_sort_key)
     others.sort(key=_age_sort_key)
     old = own + others if rules.replace_when_full else own
     if surplus > len(old):
         raise RequestRejected("Too Many Contacts", 503, rules.retry_after)
     for binding in old[:surplus]:
-        _remove(plan, binding)
+        _remove_binding(update, binding)
 
 
 def _age_sort_key(binding: Binding) -> tuple[int, int]:

@@ -9,7 +9,7 @@ from zlib import crc32
 
 from proxy.shm.opensips_hash import opensips_hash
 
-MASK: Final = 2**63 - 1  # SQLite integers are signed
+INT63_MASK: Final = 2**63 - 1  # SQLite integers are signed
 CONTACT_BITS_MASK: Final = 0x3FFF
 
 
@@ -43,4 +43,4 @@ def contact_ids(aor: bytes, contacts: Iterable[tuple[bytes, bytes]]) -> list[int
 def legacy_contact_id(aor: bytes, contact: bytes, call_id: bytes = b"") -> int:
     """Return the contact ID used by version 0.1.0, which old removal records still carry."""
     digest = blake2b(b"%d:%b%b\0%b" % (len(aor), aor, contact, call_id), digest_size=8).digest()
-    return int.from_bytes(digest, "big") & MASK or 1
+    return int.from_bytes(digest, "big") & INT63_MASK or 1

@@ -60,7 +60,12 @@ class LocationEditor:
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
 
     def set_unresponsive(
-        self, aor: bytes, contact: bytes, silent: bool, now_ms: int, received: bytes | None = None
+        self,
+        aor: bytes,
+        contact: bytes,
+        unresponsive: bool,
+        now_ms: int,
+        received: bytes | None = None,
     ) -> bool:
         """Set whether a contact is unresponsive to NAT pings; return False if it is not bound."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
@@ -69,7 +74,7 @@ class LocationEditor:
             found = False
             for binding in stored:
                 if _matches_contact(binding, contact, received) and not binding.flags & REMOVED:
-                    binding.is_unresponsive, binding.version, found = silent, version, True
+                    binding.is_unresponsive, binding.version, found = unresponsive, version, True
             if not found:
                 return False
             if commit_bindings(self.table, aor, stamp, stored):
@@ -102,14 +107,16 @@ class LocationEditor:
                 return True
         raise LockTimeout(f"the record of {aor!r} is changing too fast to be removed")
 
-    def remove_merge_surplus(
+    def trim_after_merge(
         self, aor: bytes, limit: int, sources: tuple[bytes, bytes], now_ms: int
     ) -> int:
-        """Remove the bindings by which a merge has exceeded `limit`, and return their number.
+        """Remove an AoR's bindings in excess of `limit` after a replication merge; return the
+        count.
 
         `sources` are the records that were merged. If one of them already had more bindings, as
         `ul_add` and an edge proxy allow, that number is the limit. Permanent and recently
-        registered bindings stay. Every node ranks them alike, so all remove the same ones.
+        registered bindings are kept. Every node ranks the bindings alike, so all nodes remove the
+        same ones.
         """
         now = now_ms // 1_000
         for source in sources:
@@ -125,13 +132,13 @@ class LocationEditor:
                 return len(gone)
         raise LockTimeout(f"the record of {aor!r} is changing too fast to remove a binding")
 
-    def move_bindings(self, former: bytes, aor: bytes, now: int, now_ms: int) -> None:
-        """Move the live bindings from AoR key `former` to `aor`, keeping contacts already there."""
-        for binding in self._read_bindings(former)[0]:
+    def move_bindings(self, old_aor: bytes, aor: bytes, now: int, now_ms: int) -> None:
+        """Move the live bindings from `old_aor` to `aor`, keeping contacts already there."""
+        for binding in self._read_bindings(old_aor)[0]:
             known = [old.contact for old in self._read_bindings(aor)[0]]
             if binding.is_live(now) and binding.contact not in known:
                 self.add_binding(aor, binding, now, now_ms)
-        self.remove_aor(former, now_ms)
+        self.remove_aor(old_aor, now_ms)
 
     def _read_bindings(self, aor: bytes) -> tuple[list[Binding], int]:
         payload, stamp = self.table.read_with_stamp(aor)
@@ -148,16 +155,16 @@ class LocationEditor:
         aor: bytes,
         stamp: int,
         stored: list[Binding],
-        kept: list[Binding],
-        gone: list[Binding],
+        remaining: list[Binding],
+        removed: list[Binding],
         version: int,
     ) -> bool:
         if self.rules.replicated:
             now = (version >> 16) // 1_000
-            kept = bindings_with_tombstones(
-                kept, stored, make_binding_tombstones(gone, now, self.rules.node), version
+            remaining = bindings_with_tombstones(
+                remaining, stored, make_binding_tombstones(removed, now, self.rules.node), version
             )
-        return commit_bindings(self.table, aor, stamp, kept)
+        return commit_bindings(self.table, aor, stamp, remaining)
 
 
 def _retention_rank(binding: Binding) -> tuple[bool, int, int, int, bytes]:

@@ -41,8 +41,8 @@ def standalone_expiry_cutoffs(node: int, now: int) -> BindingExpiryCutoffs:
 def expire_bindings(
     table: SharedHashTable,
     key: bytes,
-    horizon: BindingExpiryCutoffs,
-    faults: LocationErrorCounts | None = None,
+    cutoffs: BindingExpiryCutoffs,
+    error_counts: LocationErrorCounts | None = None,
 ) -> int:
     """Remove the expired bindings of one AoR and return their number."""
     for _ in range(MAX_COMMIT_ATTEMPTS):
@@ -50,19 +50,19 @@ def expire_bindings(
         if payload is None:
             return 0
         if binding_count(payload) < 0:
-            if faults is not None:
-                faults.corrupt += 1
+            if error_counts is not None:
+                error_counts.corrupt += 1
             # Delete a corrupt record, which would otherwise stay due forever.
             if table.commit(key, stamp, None, 0, 0):
                 return 0
             continue
-        kept = CODEC.remove_expired_parts(payload, *horizon)
+        kept = CODEC.remove_expired_parts(payload, *cutoffs)
         if kept is payload:
             return 0
         if commit_location_record(table, key, stamp, kept):
             return _count_bindings(payload) - _count_bindings(kept)
-        if faults is not None:
-            faults.conflicts += 1
+        if error_counts is not None:
+            error_counts.conflicts += 1
     return 0
 
 

@@ -50,7 +50,7 @@ NEVER: Final = 0xFFFF_FFFF  # due time of a record that never expires
 LAST_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
 
 BEHIND_NAT = 1  # flag: send requests to the source address of the REGISTER
-FLAG_SHIFT: Final = 1  # the bits from here up to `REMOVED` are for the operator's flags
+OPERATOR_FLAG_SHIFT: Final = 1  # the bits from here up to `REMOVED` are for the operator's flags
 REMOVED: Final = 0x8000  # flag: the binding is a tombstone (replica.py)
 ALL_CONTACTS: Final = b"*"  # contact of a tombstone for all older bindings (`Contact: *`)
 TOMBSTONE_EXPIRES: Final = 1  # expiry time of a tombstone, so that it never looks live
@@ -64,8 +64,10 @@ REGISTERED_FROM: Final = b"registered_from"  # hosts that the REGISTER passed (p
 
 # Values of `Target.provenance`: who supplied a target's URI. 0: the policy or the operator, or it
 # leads to where the user agent was seen. All others are checked by proxy/features/toll_fraud.
-BINDING_URI: Final = 1  # the Contact or Path of a REGISTER
-REFERRED: Final = 2  # a 3xx Contact, a Refer-To, or the Contact of a call pickup
-IN_DIALOG: Final = 4  # Request-URI and Route of an in-dialog request with our signed Route
-UNROUTED: Final = 8  # those of a request that has a To tag but not our signed Route
-DENIED: Final = 16  # added when the check has failed
+PROVENANCE_BINDING: Final = 1  # the Contact or Path of a REGISTER
+PROVENANCE_REFERRED: Final = 2  # a 3xx Contact, a Refer-To, or the Contact of a call pickup
+# Request-URI and Route of an in-dialog request with our signed Route
+PROVENANCE_IN_DIALOG: Final = 4
+# those of a request that has a To tag but not our signed Route
+PROVENANCE_UNSIGNED_ROUTE: Final = 8
+PROVENANCE_DENIED: Final = 16  # added when the check has failed

@@ -14,7 +14,7 @@ from proxy.registrar.record cimport (
 
 cdef int AT_FLAGS, AT_METHODS, AT_ORIGIN, AT_Q, AT_REG_ID, AT_UNRESPONSIVE, AT_VERSION
 cdef int BINDING_BYTES, CONTACT, HEADER_BYTES, INSTANCE, PATH, RECEIVED, SOCKET, STRING_COUNT
-cdef int BINDING_URI, SHORTEST_REGISTERED_FROM
+cdef int PROVENANCE_BINDING, SHORTEST_REGISTERED_FROM
 cdef unsigned int NO_Q
 
 cdef bytes PUSH_MARKER
@@ -55,7 +55,7 @@ cdef Target _target_at(bytes payload, Py_ssize_t at, unsigned int methods)
 cpdef bytes registered_from(bytes payload, Py_ssize_t at)
 @cython.locals(p="const unsigned char *")
 cpdef bint is_sips(bytes uri) except -1
-cpdef bint has_tls_transport(bytes reach) except -1
+cpdef bint has_tls_transport(bytes address) except -1
 cpdef bint has_live_binding(SharedHashTable table, bytes aor_key, unsigned int now) except -1
 @cython.locals(target=Target)
 cpdef Target target_for(bytes uri, bytes next_hop=*, bytes socket=*)

@@ -14,12 +14,12 @@ from proxy.registrar.layout import (
     AT_UNRESPONSIVE,
     AT_VERSION,
     BINDING_BYTES,
-    BINDING_URI,
     CONTACT,
     HEADER_BYTES,
     INSTANCE,
     NO_Q,
     PATH,
+    PROVENANCE_BINDING,
     RECEIVED,
     REGISTERED_FROM,
     SOCKET,
@@ -176,15 +176,15 @@ def _target_at(payload: bytes, at: int, methods: int) -> Target:
     target.sleeper = target.removed_headers = None
     target.headers = target.next_hop = target.our_name = target.aor = b""
     target.registered_from = registered_from(payload, at)
-    target.provenance = BINDING_URI if target.registered_from else 0
+    target.provenance = PROVENANCE_BINDING if target.registered_from else 0
     return target
 
 
 def registered_from(payload: bytes, at: int) -> bytes:
     """Return the hosts that the REGISTER of a stored binding passed through.
 
-    `at` is the binding's offset in the location record. The result is empty if the hosts are not
-    stored, which is the case if the binding leads back to the REGISTER's source.
+    `at` is the binding's offset in the location record. The hosts are not stored, and the result is
+    empty, if requests for the binding go to the host that sent the REGISTER.
     """
     start, end = (
         binding_string_offset(payload, at, STRING_COUNT),
@@ -204,9 +204,9 @@ def is_sips(uri: bytes) -> bool:
     return len(uri) > 5 and p[4] == ord(":") and (p[3] == ord("s") or p[3] == ord("S"))
 
 
-def has_tls_transport(reach: bytes) -> bool:
+def has_tls_transport(address: bytes) -> bool:
     """Return True if an address has the transport parameter tls or wss."""
-    return b";transport=tls" in reach or b";transport=wss" in reach
+    return b";transport=tls" in address or b";transport=wss" in address
 
 
 def _q_sort_key(target: Target) -> int:

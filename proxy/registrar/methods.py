@@ -21,7 +21,7 @@ METHOD_BITS: Final = {
 OTHER_METHOD: Final = 16384  # any method not in the table
 ALL_METHODS: Final = 0xFFFF_FFFF  # no Allow header: all methods are allowed
 
-_BY_NAME: Final = {name.encode(): bit for name, bit in METHOD_BITS.items()}
+_BIT_BY_METHOD_NAME: Final = {name.encode(): bit for name, bit in METHOD_BITS.items()}
 
 
 def methods_mask(allow: bytes) -> int:
@@ -33,5 +33,5 @@ def methods_mask(allow: bytes) -> int:
     for name in allow.split(b","):
         method = name.strip()
         if method:
-            mask |= _BY_NAME.get(method, OTHER_METHOD)
+            mask |= _BIT_BY_METHOD_NAME.get(method, OTHER_METHOD)
     return mask or ALL_METHODS

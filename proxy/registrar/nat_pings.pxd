@@ -33,7 +33,8 @@ cdef class NatPingScheduler:
 
     @cython.locals(buckets="long long", first="long long", last="long long", round_ms="long long",
                    now_at="long long", pings=list)
-    cpdef list due_pings(self, long long wall_ms, long long interval, int share, int shares,
+    cpdef list due_pings(self, long long wall_ms, long long interval, int share_index,
+        int share_count,
                    bytes call_id)
     cdef int _begin_round(self, long long number) except -1
     @cython.locals(aor=bytes, payload=bytes, at=Py_ssize_t, _=Py_ssize_t)
@@ -50,7 +51,8 @@ cdef class NatPingScheduler:
         int missed,
                           long long now) except *
     @cython.locals(name=bytes, draft=BytesBuilder)
-    cdef bytes _build_options(self, bytes contact, bytes socket, unsigned int number, bytes call_id)
+    cdef bytes _build_options(self, bytes contact, bytes socket, unsigned int ping_id,
+        bytes call_id)
     @cython.locals(number="unsigned int", others=list)
-    cpdef list record_ping_responses(self, list numbers, long long wall_ms)
+    cpdef list record_ping_responses(self, list ping_ids, long long wall_ms)
     cpdef bint on_response(self, bytes branch, long long wall_ms) except *

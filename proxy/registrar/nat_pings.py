@@ -120,16 +120,16 @@ class NatPingScheduler:
         self.previous_unresponsive: dict[int, tuple[bytes, bytes, bytes]] = {}
 
     def due_pings(
-        self, wall_ms: int, interval: int, share: int, shares: int, call_id: bytes
+        self, wall_ms: int, interval: int, share_index: int, share_count: int, call_id: bytes
     ) -> list[NatPing]:
         """Return the NAT keepalive pings that this worker must send now.
 
-        The location table is split into `shares` equal parts, of which this worker handles number
-        `share`.
+        The location table is split into `share_count` equal parts, of which this worker handles
+        number `share_index`.
         """
         buckets = self.table.bucket_mask + 1
-        first = buckets * share // shares
-        last = buckets * (share + 1) // shares
+        first = buckets * share_index // share_count
+        last = buckets * (share_index + 1) // share_count
         round_ms = interval * 1_000
         now_at = first + (last - first) * (wall_ms % round_ms) // round_ms
         pings: list[NatPing] = []
@@ -230,9 +230,9 @@ class NatPingScheduler:
                 self.editor.set_unresponsive(aor, contact, True, now * 1_000, received)
         return False
 
-    def _build_options(self, contact: bytes, socket: bytes, number: int, call_id: bytes) -> bytes:
-        """Build an OPTIONS ping whose branch carries the ping ID `number`."""
-        name = b"%08x" % number
+    def _build_options(self, contact: bytes, socket: bytes, ping_id: int, call_id: bytes) -> bytes:
+        """Build an OPTIONS ping whose branch carries the ping ID `ping_id`."""
+        name = b"%08x" % ping_id
         draft = _draft
         draft.reset()
         draft.add(b"OPTIONS ")
@@ -269,13 +269,13 @@ class NatPingScheduler:
         self.record_ping_responses([number], wall_ms)
         return True
 
-    def record_ping_responses(self, numbers: list[int], wall_ms: int) -> list[int]:
+    def record_ping_responses(self, ping_ids: list[int], wall_ms: int) -> list[int]:
         """Record responses by ping ID and return the IDs of pings that this worker did not send.
 
         Bits above the low 32 of each number are ignored.
         """
         others: list[int] = []
-        for one in numbers:
+        for one in ping_ids:
             number = one & 0xFFFFFFFF
             if self.unanswered.pop(number, 0) + self.previous_unanswered.pop(number, 0) == 0:
                 others.append(number)

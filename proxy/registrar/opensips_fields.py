@@ -10,7 +10,7 @@ import orjson
 
 Row = dict[str, Any]
 
-NAT: Final = "NAT"
+NAT_FLAG_NAME: Final = "NAT"
 OWN_FLAGS_KEY: Final = "_fl"
 # The kv_store keys that rows.py writes, apart from those for text too long for its column.
 OWN_KV_KEYS: Final = frozenset({"_v", "_rc", "_q", "_ri", "_on", "_st", "_la", OWN_FLAGS_KEY})
@@ -36,21 +36,21 @@ def extract_opensips_data(row: Mapping[str, Any]) -> OpensipsContactData:
         for name, value in texts.items()
         if name not in OWN_KV_KEYS and not (name[:1] == "_" and name[1:] in row)
     }
-    names = tuple(name for name in str(row["cflags"] or "").split() if name != NAT)
+    names = tuple(name for name in str(row["cflags"] or "").split() if name != NAT_FLAG_NAME)
     flags = row["flags"] if isinstance(row["flags"], int) else 0
     if "_v" in texts and OWN_FLAGS_KEY not in texts:
         flags = 0  # version 0.1.0 stored its own flags in this column
     return OpensipsContactData(row["attr"] or None, names, flags, keys)
 
 
-def _restore_opensips_data(row: Row, kept: OpensipsContactData) -> None:
+def _restore_opensips_data(row: Row, opensips_data: OpensipsContactData) -> None:
     """Write preserved OpenSIPS-only data back into a row that sipherd has built."""
-    row["attr"] = kept.attr
-    if kept.branch_flags:
-        row["cflags"] = " ".join(filter(None, (row["cflags"], *kept.branch_flags)))
-    keys = dict(kept.kv_items)
-    if kept.flags:
-        row["flags"] = kept.flags
+    row["attr"] = opensips_data.attr
+    if opensips_data.branch_flags:
+        row["cflags"] = " ".join(filter(None, (row["cflags"], *opensips_data.branch_flags)))
+    keys = dict(opensips_data.kv_items)
+    if opensips_data.flags:
+        row["flags"] = opensips_data.flags
         if f'"{OWN_FLAGS_KEY}"' not in row["kv_store"]:
             keys[OWN_FLAGS_KEY] = "0"
     if keys:
@@ -66,26 +66,26 @@ class OpensipsDataCache:
     """
 
     def __init__(self) -> None:
-        self._parts: dict[bytes, dict[str, OpensipsContactData]] = {}
+        self._data_by_aor: dict[bytes, dict[str, OpensipsContactData]] = {}
 
     def store_row(self, aor: bytes, row: Mapping[str, Any]) -> None:
         """Store the OpenSIPS-only data of a row."""
         kept = extract_opensips_data(row)
         if kept != NO_OPENSIPS_DATA:
-            self._parts.setdefault(aor, {})[str(row["contact"])] = kept
-        elif aor in self._parts:  # drop what was stored earlier
-            self._parts[aor].pop(str(row["contact"]), None)
+            self._data_by_aor.setdefault(aor, {})[str(row["contact"])] = kept
+        elif aor in self._data_by_aor:  # drop what was stored earlier
+            self._data_by_aor[aor].pop(str(row["contact"]), None)
 
     def restore_rows(self, aor: bytes, rows: list[Row]) -> None:
         """Add the preserved data to an AoR's rows before they are written."""
-        parts = self._parts.get(aor, {})
+        parts = self._data_by_aor.get(aor, {})
         for row in rows:
             if row["contact"] in parts:
                 _restore_opensips_data(row, parts[row["contact"]])
 
     def discard_aor(self, aor: bytes) -> None:
         """Discard the preserved data of an AoR that has no contacts left."""
-        self._parts.pop(aor, None)
+        self._data_by_aor.pop(aor, None)
 
 
 def _parse_kv_store(kv_store: Any) -> dict[str, Any]:

@@ -14,8 +14,8 @@ from proxy.sip.headers import parse_via
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
 
-FURTHER_VIAS = 3
-HOST_BYTES = 45  # of the longest IPv6 address
+MAX_EXTRA_VIA_HOSTS = 3
+MAX_HOST_BYTES = 45  # of the longest IPv6 address
 
 
 def register_via_hosts(request: Message, source: Address) -> bytes:
@@ -23,12 +23,12 @@ def register_via_hosts(request: Message, source: Address) -> bytes:
     if request.via_count == 1:
         return source.host
     hosts = [source.host]
-    for value in request.values(VIA)[1 : 1 + FURTHER_VIAS]:
+    for value in request.values(VIA)[1 : 1 + MAX_EXTRA_VIA_HOSTS]:
         try:
             via = parse_via(value)
         except BadMessage:
             break
-        hosts.append((via.received or via.host)[:HOST_BYTES])
+        hosts.append((via.received or via.host)[:MAX_HOST_BYTES])
     return b" ".join(hosts)
 
 

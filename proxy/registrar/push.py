@@ -133,12 +133,12 @@ def _apple_destination(provider: str, param: str, prid: str, event: str) -> tupl
 
 
 def parse_push_contact(
-    contact: ContactValue, seconds: int, refuses: bool, rules: PushRules
+    contact: ContactValue, seconds: int, rejects_too_brief: bool, rules: PushRules
 ) -> PushContact:
     """Extract the push parameters from a contact that requests an expiry of `seconds`.
 
-    Raise 555 for an unsupported provider and 400 for an invalid token. If `refuses` is set, raise
-    423 for an expiry too short for push.
+    Raise 555 for an unsupported provider and 400 for an invalid token. If `rejects_too_brief` is
+    set, raise 423 for an expiry too short for push.
     """
     at = contact.uri.find(b"@") + 1
     head, *params = contact.uri[at:].split(b";")
@@ -167,16 +167,16 @@ def parse_push_contact(
         raise BadMessage("Push parameters too long", 400)
     if not all(_TOKEN_CHARACTERS.fullmatch(unquote_to_bytes(part)) for part in found):
         raise BadMessage("Invalid characters in push parameters", 400)
-    if refuses and seconds < MIN_PUSH_EXPIRES_S:
+    if rejects_too_brief and seconds < MIN_PUSH_EXPIRES_S:
         raise RequestRejected(
             "Interval Too Brief", 423, b"Min-Expires: %d\r\n" % MIN_PUSH_EXPIRES_S
         )
     return PushContact(plain + PUSH_MARKER, token, features)
 
 
-def _feature_caps_lines(providers: tuple[bytes, ...], renews: bool) -> bytes:
-    """Return Feature-Caps lines (RFC 6809) for the providers, with `sip.pnsreg` if `renews`."""
-    when = b';+sip.pnsreg="%d"' % REFRESH_LEAD_S if renews else b""
+def _feature_caps_lines(providers: tuple[bytes, ...], with_pnsreg: bool) -> bytes:
+    """Return Feature-Caps lines (RFC 6809) for providers, with `sip.pnsreg` if `with_pnsreg`."""
+    when = b';+sip.pnsreg="%d"' % REFRESH_LEAD_S if with_pnsreg else b""
     return b"".join(b'Feature-Caps: *;+sip.pns="%b"%b\r\n' % (each, when) for each in providers)
 
 

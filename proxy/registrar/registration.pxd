@@ -13,7 +13,7 @@ from proxy.sip.patching cimport via_matches_source
 from proxy.sip.uri cimport Uri, aor_key, legacy_aor_key, uri_has_host, parse_uri
 
 cdef int ALLOW, CONTACT, EXPIRES, PATH, REQUIRE, SUPPORTED, USER_AGENT, VIA, SIP_PORT
-cdef dict NO_PUSHES
+cdef dict NO_PUSH_TOKENS
 cdef int CONTACT_BYTES, INSTANCE_BYTES, PATH_BYTES
 cdef int USER_AGENT_BYTES
 cdef int TO_URI
@@ -44,16 +44,16 @@ cdef class Registration:
 cpdef Registration parse_register_request(Message request, Address source, bytes listener,
                                      long long now, long long now_ms, RegistrarRules rules)
 @cython.locals(home=bytes, former=bytes)
-cdef int _read_aor(Registration wanted, Uri to) except -1
-cdef int _check_registrar(Uri asked, bytes domain, RegistrarRules rules) except -1
+cdef int _read_aor(Registration registration, Uri to) except -1
+cdef int _check_registrar(Uri request_uri, bytes domain, RegistrarRules rules) except -1
 @cython.locals(contact=ContactValue, uri=Uri)
 cpdef bint is_behind_nat(Message request, Address source, list contacts) except *
-cdef int _read_path(Registration wanted, Message request) except -1
+cdef int _read_path(Registration registration, Message request) except -1
 @cython.locals(rules=RegistrarRules, contacts=list, contact=ContactValue, expires=bytes,
                allow=bytes, agent=bytes)
-cdef int _read_contacts(Registration wanted, Message request) except -1
+cdef int _read_contacts(Registration registration, Message request) except -1
 @cython.locals(rules=RegistrarRules)
-cdef _read_push(Registration wanted, ContactValue contact)
+cdef _read_push(Registration registration, ContactValue contact)
 @cython.locals(instance=bytes, uri=Uri)
 cpdef Uri validate_contact(ContactValue contact)
 cpdef long long contact_reg_id(ContactValue contact)

@@ -29,7 +29,7 @@ if not cython.compiled:
     from proxy.sip.grammar import contains_text, slice_bytes
 
 MAX_EXPIRY_TIME = 0xFFFF_FFFF  # the latest expiry time that a record can store
-NO_PUSHES: dict[bytes, bytes] = {}
+NO_PUSH_TOKENS: dict[bytes, bytes] = {}
 
 TO_URI = 2  # index into `Message.to_at`, as defined in proxy/sip/values.py
 
@@ -113,7 +113,7 @@ def parse_register_request(
     wanted.supports_path = False
     wanted.methods = ALL_METHODS
     wanted.user_agent = wanted.feature_caps = b""
-    wanted.push_tokens = NO_PUSHES
+    wanted.push_tokens = NO_PUSH_TOKENS
     if request.has(REQUIRE):
         _check_required(request.values(REQUIRE), rules)
     if request.has(PATH) and rules.accepts_path:
@@ -132,29 +132,29 @@ def parse_register_request(
     return wanted
 
 
-def _read_aor(wanted: Registration, to: Uri) -> None:
+def _read_aor(registration: Registration, to: Uri) -> None:
     """Set the AoR from the To URI; raise 404 if it is not local (RFC 3261 §10.3, step 5)."""
     if not to.is_sip or not to.user:
         raise BadMessage("Not Found", 404)
-    home = wanted.rules.domains.local_domain_for_host(to.host)
+    home = registration.rules.domains.local_domain_for_host(to.host)
     if home is None:
         raise BadMessage("Domain Not Served Here", 404)
-    wanted.aor = aor_key(to, home)
+    registration.aor = aor_key(to, home)
     if to.port or home != to.host or contains_text(to.user, b"%"):
         former = legacy_aor_key(to)
-        wanted.legacy_aor = b"" if former == wanted.aor else former
+        registration.legacy_aor = b"" if former == registration.aor else former
 
 
-def _check_registrar(asked: Uri, domain: bytes, rules: RegistrarRules) -> None:
+def _check_registrar(request_uri: Uri, domain: bytes, rules: RegistrarRules) -> None:
     """Check that a REGISTER's Request-URI names a local domain (RFC 3261 §10.3, step 1).
 
     Many phones use the server's host name instead, some in upper case.
     """
-    if not asked.is_sip:
+    if not request_uri.is_sip:
         raise BadMessage("Unsupported URI Scheme", 416)
     if (
-        not uri_has_host(b"sip:" + asked.host, domain)
-        and rules.domains.local_domain_for_host(asked.host) is None
+        not uri_has_host(b"sip:" + request_uri.host, domain)
+        and rules.domains.local_domain_for_host(request_uri.host) is None
     ):
         raise BadMessage("Not the Registrar of This Domain", 404)
 
@@ -194,64 +194,68 @@ def _check_required(options: list[bytes], rules: RegistrarRules) -> None:
         raise RequestRejected("Bad Extension", 420, lines)
 
 
-def _read_path(wanted: Registration, request: Message) -> None:
+def _read_path(registration: Registration, request: Message) -> None:
     """Read and validate the Path headers of a REGISTER (RFC 3327 §5.3).
 
     With the path mode `strict`, a REGISTER that lacks `Supported: path` gets 420. The RFC
     recommends that, but most phones need the mode `lazy`, which accepts it.
     """
     values = request.values(PATH)
-    wanted.path = b", ".join(values)
+    registration.path = b", ".join(values)
     supported = [option.lower() for option in request.values(SUPPORTED)]
-    wanted.supports_path = b"path" in supported
-    if wanted.rules.requires_path_support and not wanted.supports_path:
-        lines = b"Unsupported: path\r\nPath: " + wanted.path + b"\r\n"
+    registration.supports_path = b"path" in supported
+    if registration.rules.requires_path_support and not registration.supports_path:
+        lines = b"Unsupported: path\r\nPath: " + registration.path + b"\r\n"
         raise RequestRejected("Bad Extension", 420, lines)
-    if len(wanted.path) > PATH_BYTES:
+    if len(registration.path) > PATH_BYTES:
         raise BadMessage("Path too long", 400)
     parse_routes(values)
 
 
-def _read_contacts(wanted: Registration, request: Message) -> None:
-    rules = wanted.rules
+def _read_contacts(registration: Registration, request: Message) -> None:
+    rules = registration.rules
     contacts = parse_contacts(request.headers(CONTACT))
     expires = request.header(EXPIRES)
-    wanted.default_expires = rules.default_expires if expires is None else parse_expires(expires)
-    wanted.contacts = contacts
+    registration.default_expires = (
+        rules.default_expires if expires is None else parse_expires(expires)
+    )
+    registration.contacts = contacts
     for contact in contacts:
         if rules.push is not None and contains_text(contact.uri, b";pn-"):
-            _read_push(wanted, contact)
+            _read_push(registration, contact)
         if contact.star:
             # `*` may only remove all bindings (§10.3, step 6). The parser has checked that it is
             # alone.
-            if expires is None or wanted.default_expires != 0:
+            if expires is None or registration.default_expires != 0:
                 raise BadMessage("Contact * needs Expires 0 and no other Contact", 400)
-            wanted.has_wildcard_contact = True
-        elif rules.is_too_brief(wanted.requested_expires(contact)):
+            registration.has_wildcard_contact = True
+        elif rules.is_too_brief(registration.requested_expires(contact)):
             lines = b"Min-Expires: " + str(rules.min_expires).encode() + b"\r\n"
             raise RequestRejected("Interval Too Brief", 423, lines)
     allow = request.header(ALLOW)
     if allow is not None:
         if request.next_header_index(request.first_header_index(ALLOW)) >= 0:
             allow = b",".join(request.headers(ALLOW))
-        wanted.methods = rules.allowed_methods(allow)
+        registration.methods = rules.allowed_methods(allow)
     agent = request.header(USER_AGENT)
     if agent is not None:
-        wanted.user_agent = agent if len(agent) <= USER_AGENT_BYTES else agent[:USER_AGENT_BYTES]
+        registration.user_agent = (
+            agent if len(agent) <= USER_AGENT_BYTES else agent[:USER_AGENT_BYTES]
+        )
 
 
-def _read_push(wanted: Registration, contact: ContactValue) -> None:
+def _read_push(registration: Registration, contact: ContactValue) -> None:
     """Separate the push parameters (RFC 8599) from a contact's URI."""
-    rules = wanted.rules
+    rules = registration.rules
     assert rules.push is not None
     push = parse_push_contact(
-        contact, wanted.requested_expires(contact), rules.rejects_too_brief, rules.push
+        contact, registration.requested_expires(contact), rules.rejects_too_brief, rules.push
     )
     contact.uri = push.contact
-    if not wanted.push_tokens:
-        wanted.push_tokens = {}
-    wanted.push_tokens[push.contact] = push.token
-    wanted.feature_caps = push.feature_caps or wanted.feature_caps
+    if not registration.push_tokens:
+        registration.push_tokens = {}
+    registration.push_tokens[push.contact] = push.token
+    registration.feature_caps = push.feature_caps or registration.feature_caps
 
 
 def validate_contact(contact: ContactValue) -> Uri:

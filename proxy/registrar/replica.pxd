@@ -29,14 +29,14 @@ cpdef bint is_peer_binding_newer(
     bytes theirs, Py_ssize_t at, bytes ours, Py_ssize_t our_at
 ) except *
 cdef tuple _tie_breaker(bytes payload, Py_ssize_t at)
-cdef bytes _strings(bytes payload, Py_ssize_t at)
+cdef bytes _binding_strings(bytes payload, Py_ssize_t at)
 @cython.locals(count=Py_ssize_t, index=Py_ssize_t, news=Py_ssize_t, chosen=dict)
 cpdef bytes merge(bytes ours, bytes theirs)
 @cython.locals(name=bytes, held=tuple)
-cdef bint _keep_newer(dict chosen, bytes payload, Py_ssize_t at) except *
+cdef bint _keep_newer(dict newest_bindings, bytes payload, Py_ssize_t at) except *
 @cython.locals(everything=bytes, everything_at=Py_ssize_t, payload=bytes, at=Py_ssize_t,
                from_ours=Py_ssize_t)
-cdef bytes _without_removed(dict chosen, bytes ours, bytes theirs)
+cdef bytes _apply_wildcard_removal(dict newest_bindings, bytes ours, bytes theirs)
 @cython.locals(left="unsigned long long", right="unsigned long long")
 cpdef bint is_binding_older(
     bytes payload, Py_ssize_t at, bytes other, Py_ssize_t other_at
@@ -45,8 +45,9 @@ cpdef bint is_binding_older(
                payload=bytes, at=Py_ssize_t, text=bytes)
 cpdef bytes _build_location_record(list bindings)
 @cython.locals(expires="unsigned int")
-cdef bint _is_expired(bytes payload, Py_ssize_t at, unsigned int me, unsigned long long now_s,
-                   unsigned long long grace_s, unsigned long long before) except *
+cdef bint _is_expired(bytes payload, Py_ssize_t at, unsigned int local_node,
+    unsigned long long now_s,
+                   unsigned long long grace_s, unsigned long long tombstone_cutoff) except *
 
 @cython.locals(p="const unsigned char *", size=Py_ssize_t, index=Py_ssize_t,
                version="unsigned long long")

@@ -116,10 +116,10 @@ def _tie_breaker(payload: bytes, at: int) -> tuple[bool, bytes, bytes]:
     """
     removed = get_u16(payload, at + AT_FLAGS) & REMOVED != 0
     head = payload[at : at + AT_STRINGS] + payload[at + AT_STRINGS + 4 : at + BINDING_BYTES]
-    return removed, head, _strings(payload, at)
+    return removed, head, _binding_strings(payload, at)
 
 
-def _strings(payload: bytes, at: int) -> bytes:
+def _binding_strings(payload: bytes, at: int) -> bytes:
     return payload[get_u32(payload, at + AT_STRINGS) : binding_strings_end_offset(payload, at)]
 
 
@@ -139,32 +139,34 @@ def merge(ours: bytes, theirs: bytes) -> bytes:
     if news == 0:
         return ours
     if ALL_CONTACTS in chosen:
-        return _without_removed(chosen, ours, theirs)
+        return _apply_wildcard_removal(chosen, ours, theirs)
     if news == count == len(chosen):
         return theirs
-    return _assemble(chosen)
+    return _build_merged_record(chosen)
 
 
-def _without_removed(chosen: dict[bytes, tuple[bytes, int]], ours: bytes, theirs: bytes) -> bytes:
+def _apply_wildcard_removal(
+    newest_bindings: dict[bytes, tuple[bytes, int]], ours: bytes, theirs: bytes
+) -> bytes:
     """Build the merged location record, without the bindings that a `Contact: *` has removed.
 
-    `chosen` holds the newer copy of each binding from the local record `ours` and the peer's
-    `theirs`.
+    `newest_bindings` holds the newer copy of each binding from the local record `ours` and the
+    peer's `theirs`.
     """
-    everything, everything_at = chosen[ALL_CONTACTS]
+    everything, everything_at = newest_bindings[ALL_CONTACTS]
     if get_u16(everything, everything_at + AT_FLAGS) & REMOVED:
-        for name in list(chosen):
-            payload, at = chosen[name]
+        for name in list(newest_bindings):
+            payload, at = newest_bindings[name]
             if is_binding_older(payload, at, everything, everything_at):
-                del chosen[name]
+                del newest_bindings[name]
     from_ours = 0
-    for payload, _ in chosen.values():
+    for payload, _ in newest_bindings.values():
         from_ours += payload is ours
-    if from_ours == len(chosen) == binding_count(ours):
+    if from_ours == len(newest_bindings) == binding_count(ours):
         return ours
-    if from_ours == 0 and len(chosen) == binding_count(theirs):
+    if from_ours == 0 and len(newest_bindings) == binding_count(theirs):
         return theirs
-    return _assemble(chosen)
+    return _build_merged_record(newest_bindings)
 
 
 def is_binding_older(payload: bytes, at: int, other: bytes, other_at: int) -> bool:
@@ -176,33 +178,33 @@ def is_binding_older(payload: bytes, at: int, other: bytes, other_at: int) -> bo
     return get_u16(payload, at + AT_ORIGIN) < get_u16(other, other_at + AT_ORIGIN)
 
 
-def _keep_newer(chosen: dict[bytes, tuple[bytes, int]], payload: bytes, at: int) -> bool:
+def _keep_newer(newest_bindings: dict[bytes, tuple[bytes, int]], payload: bytes, at: int) -> bool:
     name = binding_identity(payload, at)
-    held = chosen.get(name)
+    held = newest_bindings.get(name)
     if held is not None and not is_peer_binding_newer(payload, at, held[0], held[1]):
         return False
-    chosen[name] = (payload, at)
+    newest_bindings[name] = (payload, at)
     return True
 
 
-def _assemble(chosen: dict[bytes, tuple[bytes, int]]) -> bytes:
+def _build_merged_record(newest_bindings: dict[bytes, tuple[bytes, int]]) -> bytes:
     """Build a location record from the bindings that a merge has selected.
 
     If not all of them fit, live and newer bindings are preferred.
     """
-    names = sorted(chosen)
-    if _count_fitting(chosen, names) < len(names):
-        names.sort(key=lambda name: _retention_rank(*chosen[name]), reverse=True)
-        names = sorted(names[: _count_fitting(chosen, names)])
-    return _build_location_record([chosen[name] for name in names])
+    names = sorted(newest_bindings)
+    if _count_fitting(newest_bindings, names) < len(names):
+        names.sort(key=lambda name: _retention_rank(*newest_bindings[name]), reverse=True)
+        names = sorted(names[: _count_fitting(newest_bindings, names)])
+    return _build_location_record([newest_bindings[name] for name in names])
 
 
-def _count_fitting(chosen: dict[bytes, tuple[bytes, int]], names: list[bytes]) -> int:
+def _count_fitting(newest_bindings: dict[bytes, tuple[bytes, int]], names: list[bytes]) -> int:
     """Return the number of leading bindings that fit into one record, at least 1."""
     size = HEADER_BYTES
     for number, name in enumerate(names):
-        payload, at = chosen[name]
-        size += BINDING_BYTES + len(_strings(payload, at))
+        payload, at = newest_bindings[name]
+        size += BINDING_BYTES + len(_binding_strings(payload, at))
         if number == MAX_BINDINGS or (number and size > MAX_RECORD_BYTES):
             return number
     return len(names)
@@ -225,7 +227,7 @@ def _build_location_record(bindings: list[tuple[bytes, int]]) -> bytes:
     to = HEADER_BYTES
     for payload, at in bindings:
         head[to : to + BINDING_BYTES] = payload[at : at + BINDING_BYTES]
-        text = _strings(payload, at)
+        text = _binding_strings(payload, at)
         put_u32(head, to + AT_STRINGS, size)
         pieces.append(text)
         size += len(text)
@@ -381,10 +383,12 @@ class BindingsCodec(RecordCodec):
         return _build_location_record(kept) if kept else None
 
 
-def _is_expired(payload: bytes, at: int, me: int, now_s: int, grace_s: int, before: int) -> bool:
+def _is_expired(
+    payload: bytes, at: int, local_node: int, now_s: int, grace_s: int, tombstone_cutoff: int
+) -> bool:
     if get_u16(payload, at + AT_FLAGS) & REMOVED:
-        return get_u64(payload, at) < before
+        return get_u64(payload, at) < tombstone_cutoff
     expires = get_u32(payload, at + AT_EXPIRES)
     if expires == 0:
         return False
-    return expires + (0 if get_u16(payload, at + AT_ORIGIN) == me else grace_s) <= now_s
+    return expires + (0 if get_u16(payload, at + AT_ORIGIN) == local_node else grace_s) <= now_s

@@ -21,7 +21,7 @@ from proxy.registrar.rows import (
 )
 from proxy.registrar.tombstones import binding_key, is_wildcard_tombstone
 
-IN_DOUBT: Final = -1  # special digest: the outcome of the last transaction is unknown
+DIGEST_COMMIT_UNKNOWN: Final = -1  # special digest: the outcome of the last transaction is unknown
 
 
 class KnownDatabaseRows(NamedTuple):
@@ -62,44 +62,46 @@ NO_ROWS: Final = KnownDatabaseRows(())
 
 
 def make_known_rows(
-    versions: Iterable[tuple[int, int]], rest: int = 0, told: int = 0
+    versions: Iterable[tuple[int, int]], static_digest: int = 0, removal_version: int = 0
 ) -> KnownDatabaseRows:
     """Return a `KnownDatabaseRows` for (row ID, version) pairs."""
-    return KnownDatabaseRows(tuple(each for pair in versions for each in pair), rest, told)
+    return KnownDatabaseRows(
+        tuple(each for pair in versions for each in pair), static_digest, removal_version
+    )
 
 
 def compute_row_changes(
     key: bytes,
-    known: KnownDatabaseRows | None,
+    known_rows: KnownDatabaseRows | None,
     bindings: list[Binding],
-    as_time: DatetimeConverter,
+    to_db_time: DatetimeConverter,
     by_call_id: bool,
-    home: bytes = b"",
+    default_domain: bytes = b"",
 ) -> RowChanges | None:
     """Return the writes that bring an AoR's rows up to date, or None if none are needed.
 
-    `home` is the domain to omit from rows when OpenSIPS runs without domains.
+    `default_domain` is the domain to omit from rows when OpenSIPS runs without domains.
 
     Every change raises a binding's version, so a row with an equal version is current. A row with a
     higher version comes from a wrong clock; it is deleted first, or it would never be replaced.
     """
-    before = known or NO_ROWS
+    before = known_rows or NO_ROWS
     had = before.versions_by_row_id
     live = [binding for binding in bindings if not binding.flags & REMOVED]
-    dead = [binding for binding in bindings if binding.flags & REMOVED]
-    removed = [tombstone for tombstone in dead if tombstone.version > before.removal_version]
+    tombstones = [binding for binding in bindings if binding.flags & REMOVED]
+    removed = [tombstone for tombstone in tombstones if tombstone.version > before.removal_version]
     is_equal = sorted(had.values()) == sorted(binding.version for binding in live)
-    if is_equal and not removed and before.static_digest != IN_DOUBT:
+    if is_equal and not removed and before.static_digest != DIGEST_COMMIT_UNKNOWN:
         return None  # even if OpenSIPS has changed a row's ID
     user, domain = split_aor(key)
-    name = user if home else key
+    name = user if default_domain else key
     now = dict(zip(binding_contact_ids(name, live, by_call_id), live, strict=True))
     rows = [
-        location_row(key, binding, identity, as_time)
+        location_row(key, binding, identity, to_db_time)
         for identity, binding in now.items()
-        if binding.version != had.get(identity) or before.static_digest == IN_DOUBT
+        if binding.version != had.get(identity) or before.static_digest == DIGEST_COMMIT_UNKNOWN
     ]
-    if home and domain == home:
+    if default_domain and domain == default_domain:
         for row in rows:
             row["domain"] = None
     deleted = {
@@ -114,9 +116,12 @@ def compute_row_changes(
             if identity not in now and each.contact:
                 deleted[identity] = max(each.version, deleted.get(identity, 0))
     held = [(identity, each.version) for identity, each in now.items()]
-    told = max([each.version for each in dead], default=0)
+    removal_version = max([each.version for each in tombstones], default=0)
     return RowChanges(
-        rows, deleted, removed, make_known_rows(held, 0, told) if held or dead else None
+        rows,
+        deleted,
+        removed,
+        make_known_rows(held, 0, removal_version) if held or tombstones else None,
     )
 
 
@@ -138,19 +143,20 @@ def union_of_known_rows(
     rows = old.versions_by_row_id
     for identity, version in new.versions_by_row_id.items():
         rows[identity] = max(version, rows.get(identity, 0))
-    return make_known_rows(rows.items(), IN_DOUBT, old.removal_version)
+    return make_known_rows(rows.items(), DIGEST_COMMIT_UNKNOWN, old.removal_version)
 
 
 def merge_loaded_bindings(
     stored: list[Binding],
     loaded: list[Binding],
     now: int,
-    same: Callable[[Binding, Binding], bool],
+    is_same_binding: Callable[[Binding, Binding], bool],
 ) -> list[Binding] | None:
-    """Merge bindings loaded from the database into an AoR's; return None if nothing changes.
+    """Merge bindings loaded from the database into an AoR's in-memory bindings.
 
-    A row that the table lacks is added unless the table has a later removal. An expired row is used
-    only if it is the newer state of a binding in the table.
+    Return None if nothing changes. A binding that is only in the database is added, unless it was
+    removed later in memory. An expired row is used only if it is a newer state of an in-memory
+    binding.
     """
     merged = list(stored)
     changed = False
@@ -158,7 +164,7 @@ def merge_loaded_bindings(
     for row in loaded:
         if row.version <= removed:
             continue
-        at = next((i for i, binding in enumerate(merged) if same(binding, row)), -1)
+        at = next((i for i, binding in enumerate(merged) if is_same_binding(binding, row)), -1)
         if at < 0:
             if row.is_live(now):
                 merged.append(row)

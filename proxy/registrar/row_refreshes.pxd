@@ -15,5 +15,5 @@ cpdef long long static_fields_digest(bytes payload) except? 0
                modified="long long", last_time="long long", cseq="unsigned int",
                refreshed=list, after=dict, others=list, rows=tuple, when=str)
 cpdef object classify_changes(
-    object keys, SharedHashTable table, dict known, unsigned int node, object as_time
+    object keys, SharedHashTable table, dict known_rows, unsigned int node, object to_db_time
 )

@@ -68,9 +68,9 @@ def static_fields_digest(payload: bytes) -> int:
 def classify_changes(
     keys: Iterable[bytes],
     table: SharedHashTable,
-    known: Mapping[bytes, KnownDatabaseRows],
+    known_rows: Mapping[bytes, KnownDatabaseRows],
     node: int,
-    as_time: DatetimeConverter,
+    to_db_time: DatetimeConverter,
 ) -> ClassifiedChanges:
     """Sort changed location records into plain registration refreshes and all other changes.
 
@@ -83,7 +83,7 @@ def classify_changes(
     when = ""
     for key in keys:
         payload = table.read_with_stamp(key)[0]
-        had = known.get(key)
+        had = known_rows.get(key)
         if payload is None or had is None:
             others.append((key, payload))
             continue
@@ -103,7 +103,7 @@ def classify_changes(
         modified = get_u32(p, HEADER_BYTES + AT_MODIFIED)
         if modified != last_time:
             last_time = modified
-            when = as_time(modified)
+            when = to_db_time(modified)
         cseq = get_u32(p, HEADER_BYTES + AT_CSEQ)
         refreshed.append(
             (

@@ -21,8 +21,8 @@ from proxy.errors import CorruptRecord
 from proxy.registrar.binding import Binding
 from proxy.registrar.contact_id import contact_ids
 from proxy.registrar.domains import normalize_domain
-from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, REMOVED
-from proxy.registrar.opensips_fields import NAT, OWN_FLAGS_KEY
+from proxy.registrar.layout import BEHIND_NAT, OPERATOR_FLAG_SHIFT, REMOVED
+from proxy.registrar.opensips_fields import NAT_FLAG_NAME, OWN_FLAGS_KEY
 from proxy.shm.named_values import decode_pairs
 from proxy.sip.socket_names import from_opensips_socket, to_opensips_socket
 
@@ -31,7 +31,7 @@ DatetimeConverter = Callable[[int], Any]  # converts Unix time to the database's
 
 ALL_METHODS: Final = 0xFFFF_FFFF
 KV_STORE_PREFIX: Final = '{"_v":"'  # prefix of kv_store in a row written by sipherd
-HEX: Final = "0123456789abcdefABCDEF"
+HEX_DIGITS: Final = "0123456789abcdefABCDEF"
 MAX_TIMESTAMP: Final = 0xFFFF_FFFF
 VERSIONS_PER_SECOND: Final = 1_000 << 16  # of the hybrid clock
 DEFAULT_CALL_ID: Final = "Default-Call-ID"
@@ -60,43 +60,43 @@ def split_aor(key: bytes) -> tuple[bytes, bytes]:
     return user, domain
 
 
-def location_row(key: bytes, binding: Binding, identity: int, as_time: DatetimeConverter) -> Row:
-    """Return the row for one binding of the AoR `key`; `identity` is its contact_id."""
+def location_row(key: bytes, binding: Binding, row_id: int, to_db_time: DatetimeConverter) -> Row:
+    """Return the row for one binding of the AoR `key`; `row_id` is its contact_id."""
     user, domain = split_aor(key)
     behind_nat = binding.flags & BEHIND_NAT
-    more: dict[str, str] = {}
+    kv_items: dict[str, str] = {}
     if not behind_nat and binding.received:
-        more["_rc"] = binding.received.decode("latin-1")
+        kv_items["_rc"] = binding.received.decode("latin-1")
     if binding.q % 10 and binding.q > 0:  # the column is FLOAT(10,2)
-        more["_q"] = str(binding.q)
+        kv_items["_q"] = str(binding.q)
     if binding.reg_id:
-        more["_ri"] = str(binding.reg_id)
+        kv_items["_ri"] = str(binding.reg_id)
     # always set: OpenSIPS moves it first, which `read_kv_store_version` detects
-    more["_on"] = str(binding.origin)
-    if binding.flags >> FLAG_SHIFT:
-        more[OWN_FLAGS_KEY] = str(binding.flags)
+    kv_items["_on"] = str(binding.origin)
+    if binding.flags >> OPERATOR_FLAG_SHIFT:
+        kv_items[OWN_FLAGS_KEY] = str(binding.flags)
     row: Row = {
-        "contact_id": identity,
-        "username": fit_to_column("username", user, more),
-        "domain": fit_to_column("domain", domain, more) if domain else None,
-        "contact": fit_to_column("contact", binding.contact, more),
-        "received": fit_to_column("received", b"sip:" + binding.received, more)
+        "contact_id": row_id,
+        "username": fit_to_column("username", user, kv_items),
+        "domain": fit_to_column("domain", domain, kv_items) if domain else None,
+        "contact": fit_to_column("contact", binding.contact, kv_items),
+        "received": fit_to_column("received", b"sip:" + binding.received, kv_items)
         if behind_nat
         else None,
-        "path": fit_to_column("path", binding.path, more) if binding.path else None,
+        "path": fit_to_column("path", binding.path, kv_items) if binding.path else None,
         "expires": binding.expires,
         "q": binding.q / 1_000 if binding.q >= 0 else -1.0,
-        "callid": fit_to_column("callid", binding.call_id, more),
+        "callid": fit_to_column("callid", binding.call_id, kv_items),
         "cseq": min(binding.cseq, 0x7FFF_FFFF),
-        "last_modified": as_time(binding.modified),
+        "last_modified": to_db_time(binding.modified),
         "flags": 0,
-        "cflags": NAT if behind_nat else None,
-        "user_agent": fit_to_column("user_agent", binding.user_agent, more),
-        "socket": fit_to_column("socket", to_opensips_socket(binding.socket), more)
+        "cflags": NAT_FLAG_NAME if behind_nat else None,
+        "user_agent": fit_to_column("user_agent", binding.user_agent, kv_items),
+        "socket": fit_to_column("socket", to_opensips_socket(binding.socket), kv_items)
         if binding.socket
         else None,
         "methods": None if binding.methods == ALL_METHODS else binding.methods & 0x7FFF_FFFF,
-        "sip_instance": fit_to_column("sip_instance", binding.instance, more)
+        "sip_instance": fit_to_column("sip_instance", binding.instance, kv_items)
         if binding.instance
         else None,
         "attr": None,
@@ -104,51 +104,51 @@ def location_row(key: bytes, binding: Binding, identity: int, as_time: DatetimeC
     if binding.extensions:
         said = sorted(binding.extensions.items())
         texts = {name.decode("latin-1"): value.decode("latin-1") for name, value in said}
-        more["_la"] = json.dumps(texts, separators=(",", ":"))
+        kv_items["_la"] = json.dumps(texts, separators=(",", ":"))
     if binding.tag:
-        more["_st"] = binding.tag.decode("latin-1")
-    row["kv_store"] = _encode_kv_store(binding.version, more)
+        kv_items["_st"] = binding.tag.decode("latin-1")
+    row["kv_store"] = _encode_kv_store(binding.version, kv_items)
     return row
 
 
-def _encode_kv_store(version: int, more: Mapping[str, str]) -> str:
-    """Return the kv_store JSON for a row, with the version first; `more` must not be empty."""
-    texts = orjson.dumps(more).decode()
+def _encode_kv_store(version: int, kv_items: Mapping[str, str]) -> str:
+    """Return the kv_store JSON for a row, with the version first; `kv_items` must not be empty."""
+    texts = orjson.dumps(kv_items).decode()
     if "\\u0000" in texts:
-        more = {name: text.replace("\0", NUL_PLACEHOLDER) for name, text in more.items()}
-        texts = orjson.dumps(more).decode()
+        kv_items = {name: text.replace("\0", NUL_PLACEHOLDER) for name, text in kv_items.items()}
+        texts = orjson.dumps(kv_items).decode()
     if not texts.isascii():  # the column may accept only ASCII
-        texts = json.dumps(more, separators=(",", ":"))
+        texts = json.dumps(kv_items, separators=(",", ":"))
     return f'{KV_STORE_PREFIX}{version:016x}",{texts[1:]}'
 
 
-def fit_to_column(column: str, value: bytes, more: dict[str, str]) -> str:
+def fit_to_column(column: str, value: bytes, kv_items: dict[str, str]) -> str:
     """Return `value` as text that fits a column of the `location` table.
 
-    If the text had to be cut or altered, the full value is added to `more`, the dict for the
+    If the text had to be cut or altered, the full value is added to `kv_items`, the dict for the
     `kv_store` column.
     """
     text = value.decode("utf-8", "replace")
     is_whole = "\0" not in text and "\ufffd" not in text
     if is_whole and len(text) <= COLUMN_WIDTHS[column] and text[-1:] != " ":
         return text
-    more[f"_{column}"] = value.decode("latin-1")
+    kv_items[f"_{column}"] = value.decode("latin-1")
     return text.replace("\0", "\ufffd")[: COLUMN_WIDTHS[column]]
 
 
 def ascii_only_row(row: Row) -> Row:
     """Return an ASCII-only copy of a row, with the original strings preserved in kv_store."""
-    more = parse_kv_store(row["kv_store"])
-    version = more.pop("_v", "0")
+    kv_items = parse_kv_store(row["kv_store"])
+    version = kv_items.pop("_v", "0")
     for column in COLUMN_WIDTHS:
         value = row[column]
-        if isinstance(value, str) and not value.isascii() and f"_{column}" not in more:
-            more[f"_{column}"] = value.encode().decode("latin-1")
+        if isinstance(value, str) and not value.isascii() and f"_{column}" not in kv_items:
+            kv_items[f"_{column}"] = value.encode().decode("latin-1")
     plain = {
         name: value.encode("ascii", "replace").decode() if isinstance(value, str) else value
         for name, value in row.items()
     }
-    plain["kv_store"] = _encode_kv_store(int(version, 16), more)
+    plain["kv_store"] = _encode_kv_store(int(version, 16), kv_items)
     return plain
 
 
@@ -157,7 +157,7 @@ def read_kv_store_version(kv_store: Any) -> int:
     if not isinstance(kv_store, str) or not kv_store.startswith(KV_STORE_PREFIX):
         return 0
     digits = kv_store[len(KV_STORE_PREFIX) : len(KV_STORE_PREFIX) + 16]
-    return int(digits, 16) if len(digits) == 16 and not digits.strip(HEX) else 0
+    return int(digits, 16) if len(digits) == 16 and not digits.strip(HEX_DIGITS) else 0
 
 
 def parse_kv_store(kv_store: Any) -> dict[str, str]:
@@ -191,51 +191,53 @@ class LocationRowReader:
         """Return a row's AoR key. OpenSIPS leaves `domain` empty when it does not use domains."""
         return self._aor(row, parse_kv_store(row["kv_store"]))
 
-    def _aor(self, row: Mapping[str, Any], more: dict[str, str]) -> bytes:
-        user = _column_bytes("username", row, more)
-        domain = normalize_domain(_column_bytes("domain", row, more))
-        if not domain and not ("_v" in more and self.stores_domains):
+    def _aor(self, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
+        user = _column_bytes("username", row, kv_items)
+        domain = normalize_domain(_column_bytes("domain", row, kv_items))
+        if not domain and not ("_v" in kv_items and self.stores_domains):
             domain = self.default_domain
         return user + b"@" + domain if domain else user
 
     def read_binding(self, row: Mapping[str, Any]) -> tuple[bytes, Binding]:
         """Return the AoR key and the binding of a row."""
-        more = parse_kv_store(row["kv_store"])
-        made = Binding(_column_bytes("contact", row, more))
-        made.call_id = _column_bytes("callid", row, more) or DEFAULT_CALL_ID.encode()
-        made.cseq = _number(row["cseq"], 0x7FFF_FFFF)
+        kv_items = parse_kv_store(row["kv_store"])
+        made = Binding(_column_bytes("contact", row, kv_items))
+        made.call_id = _column_bytes("callid", row, kv_items) or DEFAULT_CALL_ID.encode()
+        made.cseq = _column_int(row["cseq"], 0x7FFF_FFFF)
         made.expires = _parse_expires(row["expires"])
-        made.path = _column_bytes("path", row, more)
-        made.user_agent = _column_bytes("user_agent", row, more)
-        made.instance = _column_bytes("sip_instance", row, more).strip(b'"')
-        made.socket = from_opensips_socket(_column_bytes("socket", row, more))
-        made.methods = ALL_METHODS if row["methods"] is None else _number(row["methods"])
+        made.path = _column_bytes("path", row, kv_items)
+        made.user_agent = _column_bytes("user_agent", row, kv_items)
+        made.instance = _column_bytes("sip_instance", row, kv_items).strip(b'"')
+        made.socket = from_opensips_socket(_column_bytes("socket", row, kv_items))
+        made.methods = ALL_METHODS if row["methods"] is None else _column_int(row["methods"])
         made.version = read_kv_store_version(row["kv_store"])
         # Prefer the version's timestamp: a DATETIME has no time zone and is affected by DST.
         changed = made.version // VERSIONS_PER_SECOND or self.as_seconds(row["last_modified"])
         made.modified = min(max(changed, 0), MAX_TIMESTAMP)
-        made.tag = more.get("_st", "").encode("latin-1", "ignore")
-        made.extensions = _parse_extensions(more.get("_la", ""))
-        made.reg_id = _number(more.get("_ri"), MAX_TIMESTAMP)
-        made.origin = _number(more.get("_on"), 0xFFFF)
-        made.q = _parse_q(row["q"], more)
-        made.flags = _number(more.get(OWN_FLAGS_KEY), 0xFFFF)
-        if "_v" in more and OWN_FLAGS_KEY not in more:  # 0.1.0 stored them in OpenSIPS' column
-            made.flags = _number(row["flags"], 0x7FFF) << FLAG_SHIFT
+        made.tag = kv_items.get("_st", "").encode("latin-1", "ignore")
+        made.extensions = _parse_extensions(kv_items.get("_la", ""))
+        made.reg_id = _column_int(kv_items.get("_ri"), MAX_TIMESTAMP)
+        made.origin = _column_int(kv_items.get("_on"), 0xFFFF)
+        made.q = _parse_q(row["q"], kv_items)
+        made.flags = _column_int(kv_items.get(OWN_FLAGS_KEY), 0xFFFF)
+        if (
+            "_v" in kv_items and OWN_FLAGS_KEY not in kv_items
+        ):  # 0.1.0 stored them in OpenSIPS' column
+            made.flags = _column_int(row["flags"], 0x7FFF) << OPERATOR_FLAG_SHIFT
         made.flags &= ~REMOVED  # a contact row is never a tombstone
-        received = _column_bytes("received", row, more)
-        if received or NAT in str(row["cflags"] or "").split():
+        received = _column_bytes("received", row, kv_items)
+        if received or NAT_FLAG_NAME in str(row["cflags"] or "").split():
             made.flags |= BEHIND_NAT
         made.received = _received_address(received)
         # no other program has rewritten the row
         if not received and str(row["kv_store"]).startswith(KV_STORE_PREFIX):
-            made.received = more.get("_rc", "").encode("latin-1", "ignore")
-        return self._aor(row, more), made
+            made.received = kv_items.get("_rc", "").encode("latin-1", "ignore")
+        return self._aor(row, kv_items), made
 
 
-def _column_bytes(column: str, row: Mapping[str, Any], more: dict[str, str]) -> bytes:
+def _column_bytes(column: str, row: Mapping[str, Any], kv_items: dict[str, str]) -> bytes:
     value = row[column]
-    whole = more.get(FULL_VALUE_KEYS[column])
+    whole = kv_items.get(FULL_VALUE_KEYS[column])
     if whole is not None:
         meant = whole.encode("latin-1", "ignore")
         text = fit_to_column(column, meant, {}).rstrip(" ")
@@ -256,9 +258,9 @@ def _parse_extensions(text: str) -> dict[bytes, bytes]:
         return {}
 
 
-def _number(value: Any, most: int = ALL_METHODS) -> int:
+def _column_int(value: Any, maximum: int = ALL_METHODS) -> int:
     try:
-        return min(max(int(value or 0), 0), most)
+        return min(max(int(value or 0), 0), maximum)
     except (ValueError, OverflowError, TypeError):
         return 0
 
@@ -271,10 +273,10 @@ def _parse_expires(value: Any) -> int:
         return 1
 
 
-def _parse_q(value: Any, more: dict[str, str]) -> int:
+def _parse_q(value: Any, kv_items: dict[str, str]) -> int:
     try:
         rounded = round(float(value) * 1_000)
-        exact = int(more.get("_q", rounded))
+        exact = int(kv_items.get("_q", rounded))
     except (ValueError, OverflowError, TypeError):
         return -1
     if abs(exact - rounded) > 5:  # the column has been changed since

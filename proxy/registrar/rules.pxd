@@ -16,7 +16,7 @@ cdef class RegistrarRules:
     cdef readonly bint accepts_path, echoes_path, requires_path_support
     cdef readonly bytes retry_after, tag
     cdef readonly object push
-    cdef dict _masks
+    cdef dict _allow_mask_cache
 
     cpdef unsigned int allowed_methods(self, bytes allow) except? 0
     cpdef bint is_too_brief(self, long long seconds)

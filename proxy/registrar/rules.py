@@ -73,7 +73,7 @@ class RegistrarRules:
         self.node = node
         self.tag = tag
         self.push = push  # None disables push; contacts are then stored unchanged
-        self._masks: dict[bytes, int] = {}
+        self._allow_mask_cache: dict[bytes, int] = {}
         self._check(when_full, short_expires, path_mode, retry_after)
 
     def _check(self, when_full: str, short_expires: str, path_mode: str, retry_after: int) -> None:
@@ -104,14 +104,14 @@ class RegistrarRules:
 
     def allowed_methods(self, allow: bytes) -> int:
         """Return the bit mask for an Allow value, cached because few distinct values occur."""
-        mask = self._masks.get(allow)
+        mask = self._allow_mask_cache.get(allow)
         if mask is None:
             mask = methods_mask(allow)
             if len(allow) > MAX_CACHED_TEXT_BYTES:
                 return mask
-            if len(self._masks) >= ALLOW_CACHE_SIZE:
-                self._masks.clear()
-            self._masks[allow] = mask
+            if len(self._allow_mask_cache) >= ALLOW_CACHE_SIZE:
+                self._allow_mask_cache.clear()
+            self._allow_mask_cache[allow] = mask
         return mask
 
     def is_too_brief(self, seconds: int) -> bool:

@@ -38,10 +38,10 @@ cdef bint _may_use_outbound(Message request, bytes contact_headers) except -1
 cpdef RegisterResult _make_result(int status, bytes reason, bytes headers, bytes aor)
 @cython.locals(contact=ContactValue, at=Py_ssize_t)
 cdef Py_ssize_t _find_refreshed_binding(
-    bytes payload, Py_ssize_t count, Registration wanted
+    bytes payload, Py_ssize_t count, Registration registration
 ) except -1
 @cython.locals(headers=bytes)
-cdef RegisterResult _ok_result(Registration wanted, bytes record, Py_ssize_t count)
+cdef RegisterResult _ok_result(Registration registration, bytes record, Py_ssize_t count)
 
 
 @cython.final
@@ -61,13 +61,15 @@ cdef class Registrar:
     @cython.locals(domains=Domains, targets=list, key=bytes)
     cpdef list lookup_targets(self, Uri uri, str method, unsigned int now)
     @cython.locals(payload=bytes, count=Py_ssize_t, at=Py_ssize_t, single=bint)
-    cdef RegisterResult try_register(self, Registration wanted)
+    cdef RegisterResult try_register(self, Registration registration)
     @cython.locals(contact=ContactValue, record=bytes, due="unsigned int",
                    units="unsigned int", result=RegisterResult)
-    cdef RegisterResult _refresh_binding(self, Registration wanted, bytes payload, Py_ssize_t count,
+    cdef RegisterResult _refresh_binding(self, Registration registration, bytes payload,
+        Py_ssize_t count,
                                 unsigned long long stamp, Py_ssize_t at)
     @cython.locals(stored=list, live=list, rules=RegistrarRules, each_leaves_one=bint, gone=list,
                    plan=BindingUpdate, record=bytes, version="unsigned long long", binding=Binding,
                    kept=list, result=RegisterResult, has_room=bint)
-    cdef RegisterResult _update_bindings(self, Registration wanted, bytes payload, Py_ssize_t count,
+    cdef RegisterResult _update_bindings(self, Registration registration, bytes payload,
+        Py_ssize_t count,
                                 unsigned long long stamp)

@@ -161,13 +161,13 @@ class Registrar:
                     break
         return targets
 
-    def try_register(self, wanted: Registration) -> RegisterResult | None:
+    def try_register(self, registration: Registration) -> RegisterResult | None:
         """Make one attempt to apply a REGISTER to the location table, and return the response.
 
         Return None if another process changed the AoR's record meanwhile, so that the attempt must
         be repeated.
         """
-        payload, stamp = self.table.read_with_stamp(wanted.aor)
+        payload, stamp = self.table.read_with_stamp(registration.aor)
         count = 0
         if payload is not None:
             count = binding_count(payload)
@@ -175,98 +175,102 @@ class Registrar:
                 self.error_counts.corrupt += 1
                 count = 0
         single = (
-            len(wanted.contacts) == 1 and not wanted.has_wildcard_contact and not wanted.push_tokens
+            len(registration.contacts) == 1
+            and not registration.has_wildcard_contact
+            and not registration.push_tokens
         )
         if payload is not None and count and single:
-            at = _find_refreshed_binding(payload, count, wanted)
+            at = _find_refreshed_binding(payload, count, registration)
             if at:
-                return self._refresh_binding(wanted, payload, count, stamp, at)
-        if not wanted.contacts:
-            return _ok_result(wanted, payload, count)
-        return self._update_bindings(wanted, payload, count, stamp)
+                return self._refresh_binding(registration, payload, count, stamp, at)
+        if not registration.contacts:
+            return _ok_result(registration, payload, count)
+        return self._update_bindings(registration, payload, count, stamp)
 
     def _refresh_binding(
-        self, wanted: Registration, payload: bytes, count: int, stamp: int, at: int
+        self, registration: Registration, payload: bytes, count: int, stamp: int, at: int
     ) -> RegisterResult | None:
         """Refresh the binding at offset `at`; return None on a commit conflict."""
-        contact = wanted.contacts[0]
+        contact = registration.contacts[0]
         record = copy_with_refreshed_binding(
             payload,
             at,
-            self.clock.next_version(wanted.now_ms, highest_version(payload, count)),
-            wanted.expiry_time(contact),
-            wanted.cseq,
-            wanted.now,
-            wanted.methods,
+            self.clock.next_version(registration.now_ms, highest_version(payload, count)),
+            registration.expiry_time(contact),
+            registration.cseq,
+            registration.now,
+            registration.methods,
             contact.q,
-            wanted.rules.node,
+            registration.rules.node,
         )
         due, units = next_expiry(record, count), location_gauge_weight(record, count)
-        if not self.table.commit(wanted.aor, stamp, record, due, units):
+        if not self.table.commit(registration.aor, stamp, record, due, units):
             return None
-        result = _ok_result(wanted, record, count)
+        result = _ok_result(registration, record, count)
         result.is_record_changed = True
         return result
 
     def _update_bindings(
-        self, wanted: Registration, payload: bytes | None, count: int, stamp: int
+        self, registration: Registration, payload: bytes | None, count: int, stamp: int
     ) -> RegisterResult | None:
         """Decode the record, apply the whole REGISTER and commit; return None on a conflict."""
         stored = decode(payload) if count and payload is not None else []
-        live = [binding for binding in stored if binding.is_live(wanted.now)]
-        rules = wanted.rules
+        live = [binding for binding in stored if binding.is_live(registration.now)]
+        rules = registration.rules
         # Create the tombstones first, because `compute_binding_update` modifies the bindings in
         # place.
-        each_leaves_one = rules.replicated and not wanted.has_wildcard_contact
-        gone = make_binding_tombstones(live, wanted.now, rules.node) if each_leaves_one else []
-        plan = compute_binding_update(live, wanted)
+        each_leaves_one = rules.replicated and not registration.has_wildcard_contact
+        gone = (
+            make_binding_tombstones(live, registration.now, rules.node) if each_leaves_one else []
+        )
+        plan = compute_binding_update(live, registration)
         if not plan.needs_write:
-            return _ok_result(wanted, payload, count)
+            return _ok_result(registration, payload, count)
         if payload is None and not plan.has_changes and has_excess_tombstones(self.table):
             return _ok_result(
-                wanted, None, 0
+                registration, None, 0
             )  # no room for a tombstone of a binding that only other nodes may have
-        version = self.clock.next_version(wanted.now_ms, _highest_version(stored))
+        version = self.clock.next_version(registration.now_ms, _highest_version(stored))
         for binding in plan.changed:
             binding.version = version
         kept = plan.bindings
         if rules.replicated:
-            gone += make_binding_tombstones(plan.unknown_removals, wanted.now, rules.node)
+            gone += make_binding_tombstones(plan.unknown_removals, registration.now, rules.node)
             kept = bindings_with_tombstones(kept, stored, gone, version)
         record = encode(kept) if kept else None
         witness = self.on_binding_event if plan.history_event_kind else None
         has_room = payload is not None or self.table.count < self.table.capacity
         if witness is not None and has_room:
             # before the commit, so that a crash here causes a retransmission
-            witness(plan.history_event_kind, wanted)
-        if not commit_location_record(self.table, wanted.aor, stamp, record):
+            witness(plan.history_event_kind, registration)
+        if not commit_location_record(self.table, registration.aor, stamp, record):
             return None
         if witness is not None and not has_room:
             # a full table can accept one more record after a writer died
-            witness(plan.history_event_kind, wanted)
-        result = _ok_result(wanted, record, len(kept))
+            witness(plan.history_event_kind, registration)
+        result = _ok_result(registration, record, len(kept))
         result.is_record_changed = True
         return result
 
 
-def _find_refreshed_binding(payload: bytes, count: int, wanted: Registration) -> int:
+def _find_refreshed_binding(payload: bytes, count: int, registration: Registration) -> int:
     """Return the offset of the binding that a REGISTER only refreshes, or 0 otherwise."""
-    contact = wanted.contacts[0]
+    contact = registration.contacts[0]
     at = find_contact_offset(payload, count, contact.uri)
     if (
         at > 0
-        and wanted.requested_expires(contact) > 0
-        and is_binding_live(payload, at, wanted.now)
-        and wanted.cseq > get_u32(payload, at + AT_CSEQ)
-        and binding_string_equals(payload, at, CALL_ID, wanted.call_id)
-        and binding_string_equals(payload, at, RECEIVED, wanted.received)
-        and binding_string_equals(payload, at, SOCKET, wanted.socket)
-        and binding_string_equals(payload, at, PATH, wanted.path)
+        and registration.requested_expires(contact) > 0
+        and is_binding_live(payload, at, registration.now)
+        and registration.cseq > get_u32(payload, at + AT_CSEQ)
+        and binding_string_equals(payload, at, CALL_ID, registration.call_id)
+        and binding_string_equals(payload, at, RECEIVED, registration.received)
+        and binding_string_equals(payload, at, SOCKET, registration.socket)
+        and binding_string_equals(payload, at, PATH, registration.path)
         and binding_string_equals(payload, at, INSTANCE, contact.instance)
         and get_u32(payload, at + AT_REG_ID) == contact_reg_id(contact)
-        and binding_string_equals(payload, at, USER_AGENT, wanted.user_agent)
-        and binding_string_equals(payload, at, TAG, wanted.rules.tag)
-        and registered_from(payload, at) == wanted.source_hosts_to_store(contact)
+        and binding_string_equals(payload, at, USER_AGENT, registration.user_agent)
+        and binding_string_equals(payload, at, TAG, registration.rules.tag)
+        and registered_from(payload, at) == registration.source_hosts_to_store(contact)
     ):
         return at
     return 0
@@ -283,15 +287,15 @@ def _highest_version(stored: list[Binding]) -> int:
     return max([binding.version for binding in stored], default=0)
 
 
-def _ok_result(wanted: Registration, record: bytes | None, count: int) -> RegisterResult:
+def _ok_result(registration: Registration, record: bytes | None, count: int) -> RegisterResult:
     """Return the 200 with all live bindings, and the Path if the phone supports it."""
     headers = b""
     if record is not None and count:
-        headers = contact_lines(record, count, wanted.now)
-        if _may_use_outbound(wanted.request, headers):
-            headers += require_outbound_line(wanted.request, wanted.rules.accepts_path)
-    if wanted.path and wanted.supports_path and wanted.rules.echoes_path:
-        headers += b"Path: " + wanted.path + b"\r\nSupported: path\r\n"
-    if wanted.feature_caps:
-        headers += wanted.feature_caps
-    return _make_result(200, b"OK", headers, wanted.aor)
+        headers = contact_lines(record, count, registration.now)
+        if _may_use_outbound(registration.request, headers):
+            headers += require_outbound_line(registration.request, registration.rules.accepts_path)
+    if registration.path and registration.supports_path and registration.rules.echoes_path:
+        headers += b"Path: " + registration.path + b"\r\nSupported: path\r\n"
+    if registration.feature_caps:
+        headers += registration.feature_caps
+    return _make_result(200, b"OK", headers, registration.aor)

@@ -40,24 +40,26 @@ class TombstoneCollector:
         self.table = table
         self.dropped_early = 0  # deleted tombstones that some node may lack
         self._cursor = 0
-        self._before = 0  # tombstones with lower versions are deleted
-        self._versions: list[int] = []  # versions of the tombstones kept in the current scan
+        self._delete_below_version = 0  # tombstones with lower versions are deleted
+        self._scanned_versions: list[
+            int
+        ] = []  # versions of the tombstones kept in the current scan
 
     @property
     def is_scanning(self) -> bool:
         """True while a scan of the table is in progress."""
         return self._cursor != 0
 
-    def scan_next_batch(self, settled: int, limit: int) -> int:
+    def scan_next_batch(self, replicated_version: int, limit: int) -> int:
         """Scan about `limit` location records, and delete excess tombstones (removal markers).
 
-        Return the number of records deleted. `settled` is the version below which every node has
-        all changes.
+        Return the number of records deleted. `replicated_version` is the version below which every
+        node has all changes.
         """
         table = self.table
         if not has_excess_tombstones(table) or table.gauge_total < TOMBSTONE_UNITS:
-            self._cursor = self._before = 0
-            self._versions.clear()
+            self._cursor = self._delete_below_version = 0
+            self._scanned_versions.clear()
             return 0
         rows, self._cursor = table.scan(self._cursor, limit)
         removed = 0
@@ -65,13 +67,13 @@ class TombstoneCollector:
             count = binding_count(payload)
             if count > 0 and location_gauge_weight(payload, count) == TOMBSTONE_UNITS:
                 version = highest_version(payload, count)
-                if version >= max(settled, self._before):
-                    self._versions.append(version)
+                if version >= max(replicated_version, self._delete_below_version):
+                    self._scanned_versions.append(version)
                 elif self._remove(key, payload):
                     removed += 1
-                    self.dropped_early += version >= settled
+                    self.dropped_early += version >= replicated_version
         if self._cursor == 0:
-            self._before = self._cutoff_version(_excess_tombstones(table))
+            self._delete_below_version = self._cutoff_version(_excess_tombstones(table))
         return removed
 
     def _remove(self, key: bytes, seen: bytes) -> bool:
@@ -82,11 +84,11 @@ class TombstoneCollector:
             return False
 
     def _cutoff_version(self, count: int) -> int:
-        """Return the version below which tombstones must be deleted to remove the `count` oldest.
+        """Return the version below which the `count` oldest tombstones of the last scan lie.
 
-        Only those of the last scan are considered. The result is 0 if none is to be deleted.
+        The result is 0 if no tombstone is to be deleted.
         """
-        versions, self._versions = sorted(self._versions), []
+        versions, self._scanned_versions = sorted(self._scanned_versions), []
         if count <= 0 or not versions:
             return 0
         return versions[min(count, len(versions)) - 1] + 1

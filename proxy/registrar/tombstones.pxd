@@ -14,4 +14,5 @@ cpdef bint is_wildcard_tombstone(Binding binding) except -1
 cpdef list make_binding_tombstones(list bindings, unsigned int now, unsigned int node)
 @cython.locals(binding=Binding, old=Binding, each=Binding, names=set, dead=dict, name=bytes,
                tombstones=list, everything=Binding, least="unsigned long long")
-cpdef list bindings_with_tombstones(list kept, list stored, list gone, unsigned long long version)
+cpdef list bindings_with_tombstones(list remaining, list stored, list new_tombstones,
+    unsigned long long version)

@@ -78,20 +78,20 @@ def make_binding_tombstones(bindings: list[Binding], now: int, node: int) -> lis
 
 
 def bindings_with_tombstones(
-    kept: list[Binding], stored: list[Binding], gone: list[Binding], version: int
+    remaining: list[Binding], stored: list[Binding], new_tombstones: list[Binding], version: int
 ) -> list[Binding]:
     """Return the entries to store for an AoR: its remaining bindings and its removal markers.
 
-    `kept` are the remaining bindings. The markers (tombstones) are the old ones in `stored` and the
-    new ones in `gone`, except where a kept binding replaces them. A `*` tombstone replaces all
-    older ones. If there are too many, only the newest are kept.
+    `remaining` are the remaining bindings. The markers (tombstones) are the old ones in `stored`
+    and the new ones in `new_tombstones`, except where a kept binding replaces them. A `*` tombstone
+    replaces all older ones. If there are too many, only the newest are kept.
     """
-    names = {binding_key(binding) for binding in kept}
+    names = {binding_key(binding) for binding in remaining}
     dead: dict[bytes, Binding] = {}
     for old in stored:
         if old.flags & REMOVED:
             dead[binding_key(old)] = old
-    for each in gone:
+    for each in new_tombstones:
         each.version = version
         dead[binding_key(each)] = each
     everything = dead.get(ALL_CONTACTS)
@@ -102,7 +102,7 @@ def bindings_with_tombstones(
     if len(tombstones) > MAX_TOMBSTONES:
         tombstones.sort(key=_newest_first)
         del tombstones[MAX_TOMBSTONES:]
-    return kept + tombstones
+    return remaining + tombstones
 
 
 def _newest_first(tombstone: Binding) -> int:

@@ -5,8 +5,9 @@ from proxy.shm.packed cimport (
 from proxy.sip.draft cimport put_bytes
 from proxy.sip.grammar cimport slice_bytes
 
-cdef Py_ssize_t _HEAD_BYTES, _PART_BYTES, _NUMBER_BYTES, _IS_NUMBER, SCRIPT_VALUE_BYTES
-cdef unsigned long long _SIGN, _LOW_BITS
+cdef Py_ssize_t _RECORD_HEADER_BYTES, _PART_HEADER_BYTES, _NUMBER_BYTES, _NUMBER_LENGTH_MARKER
+cdef Py_ssize_t SCRIPT_VALUE_BYTES
+cdef unsigned long long _SIGN_BIT, _U32_MASK
 
 @cython.final
 cdef class RecordPart:
@@ -26,13 +27,15 @@ cdef class ScriptRecord:
     cpdef list live_parts(self, unsigned long long now_ms)
     @cython.locals(cleared=ScriptRecord)
     cpdef ScriptRecord with_value(
-        self, object value, unsigned long long ends_ms, tuple mark, unsigned long long now_ms)
+        self, object value, unsigned long long expires_at_ms, tuple node_version,
+        unsigned long long now_ms)
     @cython.locals(part=RecordPart, until_ms="unsigned long long")
-    cpdef ScriptRecord as_tombstone(self, tuple mark, unsigned long long now_ms)
+    cpdef ScriptRecord as_tombstone(self, tuple node_version, unsigned long long now_ms)
     @cython.locals(live=list, part=RecordPart, own=RecordPart, shared_ends_ms="unsigned long long")
     cpdef ScriptRecord incremented(
-        self, object by, unsigned long long ends_ms, tuple mark, unsigned long long now_ms,
-        bint restarts=*)
+        self, object by, unsigned long long expires_at_ms, tuple node_version,
+        unsigned long long now_ms,
+        bint reset_expiry=*)
     @cython.locals(part=RecordPart, parts=dict)
     cdef ScriptRecord _with_part(self, RecordPart new, list live)
 
@@ -44,4 +47,4 @@ cpdef bytes encode(ScriptRecord record)
 @cython.locals(p="const unsigned char *", cut=tuple, before=tuple, created=tuple, parts=list,
                at=Py_ssize_t, start=Py_ssize_t, end=Py_ssize_t, size=Py_ssize_t)
 cpdef ScriptRecord decode(bytes body)
-cdef object _signed(unsigned long long word)
+cdef object _to_signed_64(unsigned long long word)

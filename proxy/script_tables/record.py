@@ -43,14 +43,14 @@ Value = bytes | int
 NodeVersion = tuple[int, int]  # (version, node ID)
 
 NEVER_EXPIRES: Final = 0xFFFF_FFFF_FFFF_FFFF
-_HEAD_BYTES: Final = 20
-_PART_BYTES: Final = 24  # without the value
+_RECORD_HEADER_BYTES: Final = 20
+_PART_HEADER_BYTES: Final = 24  # without the value
 _NUMBER_BYTES: Final = 8
-_SIGN: Final = 1 << 63
-_ALL_BITS: Final = (1 << 64) - 1
-_LOW_BITS: Final = 0xFFFF_FFFF
+_SIGN_BIT: Final = 1 << 63
+_U64_MASK: Final = (1 << 64) - 1
+_U32_MASK: Final = 0xFFFF_FFFF
 _INTEGER_PATTERN: Final = re.compile(rb"-?[0-9]{1,18}")
-_IS_NUMBER: Final = 0xFFFF
+_NUMBER_LENGTH_MARKER: Final = 0xFFFF
 
 
 class RecordPart:
@@ -157,35 +157,42 @@ class ScriptRecord:
         return [part for part in self.parts if part.expires_at_ms > now_ms]
 
     def with_value(
-        self, value: Value, ends_ms: int, mark: NodeVersion, now_ms: int
+        self, value: Value, expires_at_ms: int, node_version: NodeVersion, now_ms: int
     ) -> ScriptRecord:
         """Return a copy of the record whose value is `value`, replacing what any node wrote before.
 
-        `ends_ms` is the expiry time, and `mark` is the version and node ID of this write.
+        `expires_at_ms` is the expiry time, and `node_version` is the version and node ID of this
+        write.
         """
-        part = RecordPart(mark, 1, ends_ms, value)
-        cleared = self.as_tombstone((mark[0], mark[1] - 1), now_ms)
+        part = RecordPart(node_version, 1, expires_at_ms, value)
+        cleared = self.as_tombstone((node_version[0], node_version[1] - 1), now_ms)
         return ScriptRecord(
             cleared.invalid_up_to_version, cleared.invalidation_expires_at_ms, (part,)
         )
 
-    def as_tombstone(self, mark: NodeVersion, now_ms: int) -> ScriptRecord:
+    def as_tombstone(self, node_version: NodeVersion, now_ms: int) -> ScriptRecord:
         """Return a deletion marker (tombstone) for this record.
 
-        When merged with another node's copy, it invalidates all values written up to `mark`, a pair
-        of version and node ID.
+        When merged with another node's copy, it invalidates all values written up to
+        `node_version`, a pair of version and node ID.
         """
         until_ms = self.invalidation_expires_at_ms
         for part in self.live_parts(now_ms):
             until_ms = max(until_ms, part.expires_at_ms)
-        return ScriptRecord(mark, until_ms)
+        return ScriptRecord(node_version, until_ms)
 
     def incremented(
-        self, by: int, ends_ms: int, mark: NodeVersion, now_ms: int, restarts: bool = False
+        self,
+        by: int,
+        expires_at_ms: int,
+        node_version: NodeVersion,
+        now_ms: int,
+        reset_expiry: bool = False,
     ) -> ScriptRecord:
-        """Return the record incremented by `by`.
+        """Return a copy of the counter record with `by` added.
 
-        An existing number keeps its expiry time, unless `restarts` sets that of this node's part.
+        An existing counter keeps its expiry time. With `reset_expiry`, this node's share of the
+        count gets the new expiry time `expires_at_ms`.
         """
         live = self.live_parts(now_ms)
         part = live[-1] if live else None
@@ -193,25 +200,32 @@ class ScriptRecord:
             # an external program may have stored a number as text
             if not _INTEGER_PATTERN.fullmatch(part.value):
                 raise ValueError("the stored value is a string, not a number")
-            ends_ms = ends_ms if restarts else part.expires_at_ms
-            return self.with_value(_check_range(int(part.value) + by), ends_ms, mark, now_ms)
+            expires_at_ms = expires_at_ms if reset_expiry else part.expires_at_ms
+            return self.with_value(
+                _check_range(int(part.value) + by), expires_at_ms, node_version, now_ms
+            )
         own, shared_ends_ms = None, 0
         for part in live:
             if isinstance(part.value, int):
                 shared_ends_ms = max(shared_ends_ms, part.expires_at_ms)
-                if part.created_version[1] == mark[1]:
+                if part.created_version[1] == node_version[1]:
                     own = part
-        if shared_ends_ms and not restarts:
-            ends_ms = shared_ends_ms if own is None else own.expires_at_ms
+        if shared_ends_ms and not reset_expiry:
+            expires_at_ms = shared_ends_ms if own is None else own.expires_at_ms
         if own is None:
-            return self._with_part(RecordPart(mark, 1, ends_ms, _check_range(by)), live)
+            return self._with_part(
+                RecordPart(node_version, 1, expires_at_ms, _check_range(by)), live
+            )
         total = _check_range(_int_or_zero(own.value) + by)
         return self._with_part(
-            RecordPart(own.created_version, own.change_count + 1, ends_ms, total), live
+            RecordPart(own.created_version, own.change_count + 1, expires_at_ms, total), live
         )
 
     def _with_part(self, new: RecordPart, live: list[RecordPart]) -> ScriptRecord:
-        """Return the record with a new or changed part, without the expired parts before `live`."""
+        """Return a copy of the record with the part `new` added or updated.
+
+        Expired parts that precede `live` are dropped.
+        """
         first, cut = new.created_version, self.invalid_up_to_version
         for part in live:
             first = min(first, part.created_version)
@@ -260,57 +274,63 @@ def _sorted_parts(parts: dict[NodeVersion, RecordPart]) -> tuple[RecordPart, ...
 
 def encode(record: ScriptRecord) -> bytes:
     """Serialize a record for storage and replication."""
-    size = _HEAD_BYTES
+    size = _RECORD_HEADER_BYTES
     for part in record.parts:
-        size += _PART_BYTES + (len(part.value) if isinstance(part.value, bytes) else _NUMBER_BYTES)
+        size += _PART_HEADER_BYTES + (
+            len(part.value) if isinstance(part.value, bytes) else _NUMBER_BYTES
+        )
     body = zeroed_buffer(size)
     p = body
     put_u64(p, 0, record.invalid_up_to_version[0])
     put_u16(p, 8, record.invalid_up_to_version[1])
     put_u16(p, 10, len(record.parts))
     put_u64(p, 12, record.invalidation_expires_at_ms)
-    at = _HEAD_BYTES
+    at = _RECORD_HEADER_BYTES
     for part in record.parts:
         put_u64(p, at, part.created_version[0])
         put_u16(p, at + 8, part.created_version[1])
-        put_u32(p, at + 12, part.change_count & _LOW_BITS)
+        put_u32(p, at + 12, part.change_count & _U32_MASK)
         put_u64(p, at + 16, part.expires_at_ms)
         if isinstance(part.value, bytes):
             text = part.value
             put_u16(p, at + 10, len(text))
-            put_bytes(p, at + _PART_BYTES, text, 0, len(text))
-            at += _PART_BYTES + len(text)
+            put_bytes(p, at + _PART_HEADER_BYTES, text, 0, len(text))
+            at += _PART_HEADER_BYTES + len(text)
         else:
-            put_u16(p, at + 10, _IS_NUMBER)
-            put_u64(p, at + _PART_BYTES, part.value & _ALL_BITS)
-            at += _PART_BYTES + _NUMBER_BYTES
+            put_u16(p, at + 10, _NUMBER_LENGTH_MARKER)
+            put_u64(p, at + _PART_HEADER_BYTES, part.value & _U64_MASK)
+            at += _PART_HEADER_BYTES + _NUMBER_BYTES
     return frozen_copy(body)
 
 
 def decode(body: bytes) -> ScriptRecord:
     """Parse a serialized record; raise CorruptRecord if it is invalid."""
-    if len(body) < _HEAD_BYTES:
+    if len(body) < _RECORD_HEADER_BYTES:
         raise CorruptRecord("a table record is too short")
     p = body
     cut = before = (get_u64(p, 0), get_u16(p, 8))
     parts: list[RecordPart] = []
-    at = _HEAD_BYTES
+    at = _RECORD_HEADER_BYTES
     for _ in range(get_u16(p, 10)):
-        start = at + _PART_BYTES
+        start = at + _PART_HEADER_BYTES
         if start > len(body):
             raise CorruptRecord("a table record is truncated")
         created, size = (get_u64(p, at), get_u16(p, at + 8)), get_u16(p, at + 10)
-        end = start + (_NUMBER_BYTES if size == _IS_NUMBER else size)
+        end = start + (_NUMBER_BYTES if size == _NUMBER_LENGTH_MARKER else size)
         if end > len(body) or created <= before or not created[1]:
             raise CorruptRecord("a table record has an invalid part")
         if end - start > SCRIPT_VALUE_BYTES:
             raise CorruptRecord("a table record has a string that is too long")
-        value = _signed(get_u64(p, start)) if size == _IS_NUMBER else slice_bytes(body, start, end)
+        value = (
+            _to_signed_64(get_u64(p, start))
+            if size == _NUMBER_LENGTH_MARKER
+            else slice_bytes(body, start, end)
+        )
         parts.append(RecordPart(created, get_u32(p, at + 12), get_u64(p, at + 16), value))
         at, before = end, created
     return ScriptRecord(cut, get_u64(p, 12), tuple(parts))
 
 
-def _signed(word: int) -> Value:
+def _to_signed_64(word: int) -> Value:
     """Return the value of a 64-bit word in two's complement."""
-    return word if word < _SIGN else word - _ALL_BITS - 1
+    return word if word < _SIGN_BIT else word - _U64_MASK - 1

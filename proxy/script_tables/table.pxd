@@ -10,7 +10,8 @@ cdef Py_ssize_t SCRIPT_KEY_BYTES
 cdef class ScriptTable:
     cdef readonly SharedHashTable records
     cdef bytes _prefix
-    cdef object _before_write, _default_ttl_s, _writer
+    cdef object _before_write
+    cdef readonly object _default_ttl_s, _context
     @cython.locals(view=ScriptTable)
     cpdef ScriptTable with_write_hook(self, object before)
     cdef object _expiry_ms(self, object seconds)

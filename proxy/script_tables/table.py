@@ -62,19 +62,19 @@ class ScriptTable:
         self._before_write: Callable[[], object] | None = None
         self._prefix = name.encode() + b"\0"
         self._default_ttl_s = default_ttl_s
-        self._writer = writer
+        self._context = writer
 
     def with_write_hook(self, before: Callable[[], object]) -> ScriptTable:
         """Return a view of this table that calls the function `before` ahead of each write."""
         view = ScriptTable.__new__(ScriptTable)
-        view.records, view._prefix, view._writer = self.records, self._prefix, self._writer
+        view.records, view._prefix, view._context = self.records, self._prefix, self._context
         view._default_ttl_s, view._before_write = self._default_ttl_s, before
         return view
 
     def get(self, key: Text, default: Value | None = None) -> Value | None:
         """Return the bytes or integer stored under `key`, or `default` if there is none."""
         value = decode_or_empty(self.records.read(self._storage_key(key))).value(
-            self._writer.now_ms()
+            self._context.now_ms()
         )
         return default if value is None else value
 
@@ -82,7 +82,7 @@ class ScriptTable:
         """Return the value of `key` and its expiry in wall-clock ms, or None if absent."""
         record, now_ms = (
             decode_or_empty(self.records.read(self._storage_key(key))),
-            self._writer.now_ms(),
+            self._context.now_ms(),
         )
         value = record.value(now_ms)
         return None if value is None else (value, record.live_parts(now_ms)[-1].expires_at_ms)
@@ -92,7 +92,7 @@ class ScriptTable:
         kept, ends_ms, now_ms = (
             validate_value(value),
             self._expiry_ms(seconds),
-            self._writer.now_ms(),
+            self._context.now_ms(),
         )
         self._update_record(
             key, lambda record, mark: record.with_value(kept, ends_ms, mark, now_ms)
@@ -103,7 +103,7 @@ class ScriptTable:
         kept, ends_ms, now_ms = (
             validate_value(value),
             self._expiry_ms(seconds),
-            self._writer.now_ms(),
+            self._context.now_ms(),
         )
 
         def keep(record: ScriptRecord, mark: NodeVersion) -> ScriptRecord:
@@ -119,7 +119,7 @@ class ScriptTable:
         An existing counter keeps its expiry, unless `seconds` restarts it for this node's count.
         """
         by, restarts = _validate_number(by), seconds is not None
-        ends_ms, now_ms = self._expiry_ms(seconds), self._writer.now_ms()
+        ends_ms, now_ms = self._expiry_ms(seconds), self._context.now_ms()
         done = self._update_record(
             key, lambda record, mark: record.incremented(by, ends_ms, mark, now_ms, restarts)
         )
@@ -128,7 +128,7 @@ class ScriptTable:
 
     def remove(self, key: Text) -> bool:
         """Remove a key; return True if it had a value."""
-        now_ms = self._writer.now_ms()
+        now_ms = self._context.now_ms()
         found: list[RecordPart] = []
 
         def without(record: ScriptRecord, mark: NodeVersion) -> ScriptRecord:
@@ -143,7 +143,7 @@ class ScriptTable:
         life = self._default_ttl_s if seconds is None else seconds
         if not 0 <= life <= MAX_TTL_S:
             raise ValueError(f"invalid lifetime of {seconds} seconds")
-        return self._writer.now_ms() + max(int(1_000 * life), 1) if life else NEVER_EXPIRES
+        return self._context.now_ms() + max(int(1_000 * life), 1) if life else NEVER_EXPIRES
 
     def _storage_key(self, key: Text) -> bytes:
         """Return the storage key: the table prefix plus `key`, shortened by a hash if too long."""
@@ -160,7 +160,7 @@ class ScriptTable:
 
         On a lock timeout the update is lost and counted.
         """
-        writer, name = self._writer, self._storage_key(key)
+        writer, name = self._context, self._storage_key(key)
         if self._before_write is not None:
             self._before_write()
         for _ in range(MAX_COMMIT_ATTEMPTS):
@@ -236,16 +236,16 @@ def commit_with_eviction(
 
 def delete_expired_records(
     records: ScriptRecordStore,
-    horizon: tuple[int, int, int],
+    cutoffs: tuple[int, int, int],
     now_ms: int,
     pause: Callable[[], object],
 ) -> None:
     """Delete the expired and corrupt records of a script table.
 
-    `horizon` is the result of `SharedClusterState.expiry_cutoffs`, which says how long replicas and
+    `cutoffs` is the result of `SharedClusterState.expiry_cutoffs`, which says how long replicas and
     tombstones are kept.
     """
-    me, grace_s, before = horizon
+    me, grace_s, before = cutoffs
     for names in iter_batches(
         partial(records.scan_expired, now_ms - 1_000 * grace_s), SWEEP_BATCH_SIZE
     ):

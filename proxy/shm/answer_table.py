@@ -8,8 +8,7 @@ from proxy.shm.attach import FileTable
 class QueryCacheTable(FileTable):
     """The shared memory table that caches the results of database queries.
 
-    Expiry times are in Unix seconds. Its statistics total (`gauge_total`) is the number of cached
-    "not found" results.
+    Expiry times are in Unix seconds. `gauge_total` is the number of cached "not found" results.
     """
 
     KIND = b"answers"

@@ -5,9 +5,9 @@ from proxy.shm.arena cimport Arena
 from proxy.shm.slabs cimport SlabAllocator
 from proxy.shm.table cimport SharedHashTable
 
-cdef uint32_t _FREE
-cdef size_t _NEXT, _STATE, _HASH, _LINE, _PAGE
-cdef int _CLASSES, _LISTS
+cdef uint32_t _SLOT_FREE
+cdef size_t _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_HASH_OFFSET, _CACHE_LINE_BYTES, _PAGE_BYTES
+cdef int _SIZE_CLASS_COUNT, _FREE_LISTS_PER_CLASS
 
 
 cdef class FileTable(SharedHashTable):
@@ -20,9 +20,11 @@ cdef int _clear_pages(SharedHashTable table) except -1
 @cython.locals(page="size_t", at="size_t", written_at="size_t")
 cdef list _dirty_unassigned_pages(SharedHashTable table)
 @cython.locals(bucket="uint32_t", at="size_t", link_at="size_t", bad="int", dropped="Py_ssize_t")
-cdef Py_ssize_t _mark_reachable(SharedHashTable table, bytearray kept, bytearray damaged) except -1
+cdef Py_ssize_t _repair_and_mark_chains(SharedHashTable table, bytearray linked_slots,
+    bytearray damaged_buckets) except -1
 @cython.locals(page="size_t", at="size_t", end="size_t", size="size_t", size_class="int",
                bucket="uint32_t", freed="uint64_t", adopted="uint64_t")
-cdef tuple _sweep_unlinked_slots(SharedHashTable table, bytearray kept, bytearray damaged)
+cdef tuple _sweep_unlinked_slots(SharedHashTable table, bytearray linked_slots,
+    bytearray damaged_buckets)
 @cython.locals(at="size_t", length="size_t")
-cdef bint _relink(SharedHashTable table, size_t slot_at, uint32_t bucket) except -1
+cdef bint _relink_record(SharedHashTable table, size_t slot_at, uint32_t bucket) except -1

@@ -19,14 +19,14 @@ from proxy.shm.table import SharedHashTable
 
 TableType = TypeVar("TableType", bound=SharedHashTable)
 
-_FREE = layout.FREE
-_NEXT = layout.NEXT
-_STATE = layout.STATE
-_HASH = layout.HASH
-_LINE = layout.CACHE_LINE_BYTES
-_PAGE = layout.PAGE_BYTES
-_CLASSES = len(layout.SLOT_SIZES)
-_LISTS = layout.FREE_LISTS_PER_CLASS
+_SLOT_FREE = layout.SLOT_FREE
+_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
+_SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
+_SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
+_CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
+_PAGE_BYTES = layout.PAGE_BYTES
+_SIZE_CLASS_COUNT = len(layout.SLOT_SIZES)
+_FREE_LISTS_PER_CLASS = layout.FREE_LISTS_PER_CLASS
 _MIN_TABLE_BYTES = 8 << 20
 
 
@@ -97,22 +97,22 @@ class FileTable(SharedHashTable):
         return open_table(cls, arena, layout.read_header(arena, cls.KIND, layout.TABLE_LAYOUT))
 
 
-def open_table(kind: type[TableType], arena: Arena, header: layout.FileHeader) -> TableType:
-    """Return a table object of the class `kind` for an existing shared memory mapping.
+def open_table(table_class: type[TableType], arena: Arena, header: layout.FileHeader) -> TableType:
+    """Return a table object of the class `table_class` for an existing shared memory mapping.
 
     The sizes in the file header are validated first. The memory is not modified.
     """
     planned, size = layout.compute_table_geometry(header.geometry[0], header.geometry[9])
     layout.raise_if_header_mismatch(arena, planned != header.geometry or size != arena.size)
-    return kind(arena, header.geometry, header.hash_seed)
+    return table_class(arena, header.geometry, header.hash_seed)
 
 
 def _init_locks(table: SharedHashTable) -> int:
     """Initialise all locks of a table. No other process may have the file open."""
     for stripe in range(table.stripe_mask + 1):
-        table.arena.init_lock(table.stripes_at + stripe * _LINE)
-    for size_class in range(_CLASSES):
-        for free_list in range(_LISTS):
+        table.arena.init_lock(table.stripes_offset + stripe * _CACHE_LINE_BYTES)
+    for size_class in range(_SIZE_CLASS_COUNT):
+        for free_list in range(_FREE_LISTS_PER_CLASS):
             table.arena.init_lock(table.slabs.free_list_lock_offset(size_class, free_list))
     return 0
 
@@ -123,13 +123,13 @@ def _recover_table(table: SharedHashTable) -> layout.RecoveryResult:
     damaged = bytearray(table.bucket_mask + 1)
     _init_locks(table)
     _clear_pages(table)
-    dropped = _mark_reachable(table, kept, damaged)
+    dropped = _repair_and_mark_chains(table, kept, damaged)
     freed, adopted = _sweep_unlinked_slots(table, kept, damaged)
     for page in range(table.slabs.page_count):
         if table.slabs.page_size_class(page) >= 0:
             table.slabs.release_page_if_empty(page)  # the free lists are rebuilt below
-    for size_class in range(_CLASSES):
-        for free_list in range(_LISTS):
+    for size_class in range(_SIZE_CLASS_COUNT):
+        for free_list in range(_FREE_LISTS_PER_CLASS):
             table.slabs.rebuild_free_list(size_class, free_list)
     for stripe in range(table.stripe_mask + 1):
         table.repair_stripe(stripe)
@@ -144,13 +144,13 @@ def _clear_pages(table: SharedHashTable) -> int:
     """Fill a table's unused memory pages with zeros, so that all their slots count as free."""
     slabs = table.slabs
     for page in _dirty_unassigned_pages(table):
-        at = slabs.pages_at + page * _PAGE
-        if not table.arena.is_zero(at, _PAGE):
-            table.arena.zero(at, _PAGE)
+        at = slabs.pages_offset + page * _PAGE_BYTES
+        if not table.arena.is_zero(at, _PAGE_BYTES):
+            table.arena.zero(at, _PAGE_BYTES)
     for page in range(slabs.page_count):
         if slabs.page_size_class(page) < 0:
-            table.arena.put_u32(slabs.table_at + 4 * page, 0)
-    table.arena.put_u32(slabs.hint_at, 0)
+            table.arena.put_u32(slabs.page_table_offset + 4 * page, 0)
+    table.arena.put_u32(slabs.free_page_hint_offset, 0)
     return 0
 
 
@@ -163,19 +163,21 @@ def _dirty_unassigned_pages(table: SharedHashTable) -> list[int]:
     found = []
     written_at = 0
     for page in range(slabs.page_count):
-        at = slabs.pages_at + page * _PAGE
+        at = slabs.pages_offset + page * _PAGE_BYTES
         if written_at < at:
             written_at = table.arena.next_data_offset(at)
-        if written_at < at + _PAGE and slabs.page_size_class(page) < 0:
+        if written_at < at + _PAGE_BYTES and slabs.page_size_class(page) < 0:
             found.append(page)
     return found
 
 
-def _mark_reachable(table: SharedHashTable, kept: bytearray, damaged: bytearray) -> int:
+def _repair_and_mark_chains(
+    table: SharedHashTable, linked_slots: bytearray, damaged_buckets: bytearray
+) -> int:
     """Repair all hash chains of a table and return the number of corrupt records dropped.
 
-    The slots still in a chain are marked in `kept`. For each damaged bucket, its entry in `damaged`
-    is set to 1 plus the number of records dropped from it.
+    The slots still in a chain are marked in `linked_slots`. For each damaged bucket, its entry in
+    `damaged_buckets` is set to 1 plus the number of records dropped from it.
     """
     dropped = 0
     for bucket in range(table.bucket_mask + 1):
@@ -185,16 +187,16 @@ def _mark_reachable(table: SharedHashTable, kept: bytearray, damaged: bytearray)
         bad = table.repair_chain(bucket)
         at = table.slabs.follow_link(link_at)
         while at != 0:
-            kept[at >> 5] = 1
-            at = table.slabs.follow_link(at + _NEXT)
+            linked_slots[at >> 5] = 1
+            at = table.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
         if bad:
             dropped += bad
-            damaged[bucket] = 1 + min(bad, 254)
+            damaged_buckets[bucket] = 1 + min(bad, 254)
     return dropped
 
 
 def _sweep_unlinked_slots(
-    table: SharedHashTable, kept: bytearray, damaged: bytearray
+    table: SharedHashTable, linked_slots: bytearray, damaged_buckets: bytearray
 ) -> tuple[int, int]:
     """Deal with the slots that are in no hash chain after a crash.
 
@@ -209,23 +211,23 @@ def _sweep_unlinked_slots(
         if size_class < 0:
             continue
         size = slabs.class_slot_size(size_class)
-        at = slabs.pages_at + page * _PAGE
-        end = at + _PAGE
+        at = slabs.pages_offset + page * _PAGE_BYTES
+        end = at + _PAGE_BYTES
         while at + size <= end:
-            if table.arena.u32(at + _STATE) != _FREE and not kept[at >> 5]:
-                bucket = table.arena.u32(at + _HASH) & table.bucket_mask
-                if damaged[bucket] and _relink(table, at, bucket):
-                    if damaged[bucket] > 1:  # offsets only a loss in the same bucket
-                        damaged[bucket] -= 1
+            if table.arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE and not linked_slots[at >> 5]:
+                bucket = table.arena.u32(at + _SLOT_HASH_OFFSET) & table.bucket_mask
+                if damaged_buckets[bucket] and _relink_record(table, at, bucket):
+                    if damaged_buckets[bucket] > 1:  # offsets only a loss in the same bucket
+                        damaged_buckets[bucket] -= 1
                         adopted += 1
                 else:
-                    table.arena.put_u32(at + _STATE, _FREE)
+                    table.arena.put_u32(at + _SLOT_STATE_OFFSET, _SLOT_FREE)
                     freed += 1
             at += size
     return freed, adopted
 
 
-def _relink(table: SharedHashTable, slot_at: int, bucket: int) -> bool:
+def _relink_record(table: SharedHashTable, slot_at: int, bucket: int) -> bool:
     """Put a record that a crash left outside its hash chain back into the chain.
 
     Return False and do nothing if the record is corrupt or the chain already has a record with the
@@ -238,7 +240,9 @@ def _relink(table: SharedHashTable, slot_at: int, bucket: int) -> bool:
     while at != 0:
         if table.read_slot_key(at) == key:
             return False
-        at = table.slabs.follow_link(at + _NEXT)
-    table.arena.put_u32(slot_at + _NEXT, table.arena.u32(table.bucket_head_offset(bucket)))
+        at = table.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
+    table.arena.put_u32(
+        slot_at + _SLOT_NEXT_OFFSET, table.arena.u32(table.bucket_head_offset(bucket))
+    )
     table.arena.put_u32(table.bucket_head_offset(bucket), slot_at >> 5)
     return True

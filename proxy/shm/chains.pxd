@@ -6,23 +6,25 @@ from proxy.shm.changes cimport ChangeRing
 from proxy.shm.slabs cimport SlabAllocator
 
 cdef unsigned long long _MASK32
-cdef uint32_t _LIVE, _MAX_CHAIN
-cdef size_t _GENERATION, _NEXT, _STATE, _CHECKSUM, _HASH, _PAYLOAD_LENGTH, _UNITS
-cdef size_t _KEY_LENGTH, _HEADER, _EPOCH, _COUNT, _UNITS_SUM, _BROKEN, _LINE
-cdef size_t _RECORDS_AT, _REPAIRS_AT
+cdef uint32_t _SLOT_LIVE, _MAX_CHAIN_LENGTH
+cdef size_t _SLOT_GENERATION_OFFSET, _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_CHECKSUM_OFFSET
+cdef size_t _SLOT_HASH_OFFSET, _PAYLOAD_LENGTH_OFFSET, _SLOT_GAUGE_OFFSET
+cdef size_t _KEY_LENGTH_OFFSET, _SLOT_HEADER_BYTES, _STRIPE_EPOCH_OFFSET
+cdef size_t _STRIPE_RECORD_COUNT_OFFSET, _STRIPE_GAUGE_SUM_OFFSET, _CORRUPT_CHAIN, _CACHE_LINE_BYTES
+cdef size_t _RECORD_COUNT_OFFSET, _REPAIR_COUNT_OFFSET
 
 
 cdef class HashChains:
     cdef readonly Arena arena
     cdef readonly SlabAllocator slabs
-    cdef readonly size_t stripes_at, buckets_at
+    cdef readonly size_t stripes_offset, buckets_at
     cdef readonly uint32_t stripe_mask, bucket_mask, capacity
     cdef readonly uint64_t seed
     cdef readonly ChangeRing changes
     cdef readonly uint32_t table_id
     cdef readonly uint64_t last_change_position
-    cdef size_t _link_at
-    cdef uint32_t _steps
+    cdef size_t _found_link_offset
+    cdef uint32_t _chain_steps_walked
 
     cpdef uint32_t hash_key(self, bytes key)
     cpdef size_t stripe_lock_offset(self, uint32_t hash32)
@@ -34,7 +36,7 @@ cdef class HashChains:
     @cython.locals(at="size_t")
     cdef size_t _find_slot_locked(self, bytes key, uint32_t hash32) except? 2
     @cython.locals(stamp="uint64_t")
-    cdef uint64_t _stamp(self, size_t at) except? 0
+    cdef uint64_t _record_change_stamp(self, size_t at) except? 0
     cpdef bytes read_slot_key(self, size_t at)
     cpdef uint32_t record_checksum(self, size_t at, size_t length) except? 0
     @cython.locals(key_length="size_t", length="size_t", size="size_t")
@@ -47,4 +49,4 @@ cdef class HashChains:
     cpdef int repair_chain(self, uint32_t bucket) except -1
     cpdef int recount_records(self) except -1
     @cython.locals(stripe="Py_ssize_t", total="uint64_t")
-    cdef uint64_t _sum_counts(self) except? 1
+    cdef uint64_t _sum_stripe_record_counts(self) except? 1

@@ -12,26 +12,26 @@ from proxy.shm.changes import ChangeRing
 from proxy.shm.slabs import SlabAllocator
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_LIVE = layout.LIVE
-_MAX_CHAIN = layout.MAX_CHAIN
-_GENERATION = layout.GENERATION
-_NEXT = layout.NEXT
-_STATE = layout.STATE
-_CHECKSUM = layout.CHECKSUM
-_HASH = layout.HASH
-_PAYLOAD_LENGTH = layout.PAYLOAD_LENGTH
-_UNITS = layout.UNITS
-_KEY_LENGTH = layout.KEY_LENGTH
-_HEADER = layout.SLOT_HEADER
-_LINE = layout.CACHE_LINE_BYTES
+_SLOT_LIVE = layout.SLOT_LIVE
+_MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
+_SLOT_GENERATION_OFFSET = layout.SLOT_GENERATION_OFFSET
+_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
+_SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
+_SLOT_CHECKSUM_OFFSET = layout.SLOT_CHECKSUM_OFFSET
+_SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
+_PAYLOAD_LENGTH_OFFSET = layout.PAYLOAD_LENGTH_OFFSET
+_SLOT_GAUGE_OFFSET = layout.SLOT_GAUGE_OFFSET
+_KEY_LENGTH_OFFSET = layout.KEY_LENGTH_OFFSET
+_SLOT_HEADER_BYTES = layout.SLOT_HEADER_BYTES
+_CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
 # Offsets in a stripe's cache line, after its lock.
-_EPOCH = layout.AFTER_LOCK
-_COUNT = layout.AFTER_LOCK + 4
-_UNITS_SUM = layout.AFTER_LOCK + 8
+_STRIPE_EPOCH_OFFSET = layout.LOCK_BYTES
+_STRIPE_RECORD_COUNT_OFFSET = layout.LOCK_BYTES + 4
+_STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 # Offsets of the table's words in the file header, after the page hint.
-_RECORDS_AT = layout.KIND_WORDS_AT + 8
-_REPAIRS_AT = layout.KIND_WORDS_AT + 16
-_BROKEN = 1  # sentinel: never a valid slot offset
+_RECORD_COUNT_OFFSET = layout.CUSTOM_HEADER_OFFSET + 8
+_REPAIR_COUNT_OFFSET = layout.CUSTOM_HEADER_OFFSET + 16
+_CORRUPT_CHAIN = 1  # sentinel: never a valid slot offset
 
 
 class HashChains:
@@ -48,15 +48,15 @@ class HashChains:
         self.arena = arena
         self.bucket_mask = buckets - 1
         self.stripe_mask = stripes - 1
-        self.stripes_at = stripes_at
+        self.stripes_offset = stripes_at
         self.buckets_at = buckets_at
         self.seed = seed
         self.slabs = SlabAllocator(arena, lists_at, table_at, geometry[8], pages)
         self.changes: ChangeRing | None = None
         self.table_id = 0
         self.last_change_position = 0
-        self._link_at = 0
-        self._steps = 0
+        self._found_link_offset = 0
+        self._chain_steps_walked = 0
 
     def enable_change_log(self, ring: ChangeRing, table_id: int) -> None:
         """Log every future write to this table in the change ring `ring`.
@@ -72,10 +72,10 @@ class HashChains:
 
     def stripe_lock_offset(self, hash32: int) -> int:
         """Return the offset of the lock that protects the bucket of a key hash."""
-        return self.stripes_at + (hash32 & self.stripe_mask) * _LINE
+        return self.stripes_offset + (hash32 & self.stripe_mask) * _CACHE_LINE_BYTES
 
     def bucket_head_offset(self, hash32: int) -> int:
-        """Return the offset of the bucket head for a hash."""
+        """Return the offset of the link to the first record in the bucket of a key hash."""
         return self.buckets_at + (hash32 & self.bucket_mask) * 4
 
     def lock_stripe(self, stripe: int) -> int:
@@ -83,7 +83,7 @@ class HashChains:
 
         If the previous holder of the lock has crashed, the stripe is repaired first.
         """
-        at = self.stripes_at + stripe * _LINE
+        at = self.stripes_offset + stripe * _CACHE_LINE_BYTES
         if self.arena.lock(at):
             self.recover_stripe(stripe)
         return 0
@@ -94,75 +94,87 @@ class HashChains:
         The lock is then marked as consistent, so that it can be used again.
         """
         self.repair_stripe(stripe)
-        self.arena.mark_consistent(self.stripes_at + stripe * _LINE)
-        self.arena.add_u64(_REPAIRS_AT, 1)
+        self.arena.mark_consistent(self.stripes_offset + stripe * _CACHE_LINE_BYTES)
+        self.arena.add_u64(_REPAIR_COUNT_OFFSET, 1)
         return 0
 
     def _find_slot(self, key: bytes, hash32: int) -> int:
-        """Return the slot offset of a key, 0 if absent, or `_BROKEN` if the chain is corrupt."""
+        """Return the slot offset of a key, 0 if absent, or `_CORRUPT_CHAIN` if the chain is
+        corrupt.
+        """
         link_at = self.bucket_head_offset(hash32)
         key_length = len(key)
         steps = 0
         at = self.slabs.follow_link(link_at)
         while at != 0:
-            if steps == _MAX_CHAIN or self.slabs.slot_size(at) == 0:
-                return _BROKEN
+            if steps == _MAX_CHAIN_LENGTH or self.slabs.slot_size(at) == 0:
+                return _CORRUPT_CHAIN
             if (
-                self.arena.u32(at + _HASH) == hash32
-                and self.arena.u32(at + _KEY_LENGTH) == key_length
-                and self.arena.equals(at + _HEADER, key)
+                self.arena.u32(at + _SLOT_HASH_OFFSET) == hash32
+                and self.arena.u32(at + _KEY_LENGTH_OFFSET) == key_length
+                and self.arena.equals(at + _SLOT_HEADER_BYTES, key)
             ):
                 break
             steps += 1
-            link_at = at + _NEXT
+            link_at = at + _SLOT_NEXT_OFFSET
             at = self.slabs.follow_link(link_at)
-        self._link_at = link_at
-        self._steps = steps
+        self._found_link_offset = link_at
+        self._chain_steps_walked = steps
         return at
 
     def _find_slot_locked(self, key: bytes, hash32: int) -> int:
         at = self._find_slot(key, hash32)
-        if at == _BROKEN:
+        if at == _CORRUPT_CHAIN:
             self.repair_stripe(hash32 & self.stripe_mask)
             at = self._find_slot(key, hash32)
-            if at == _BROKEN:
+            if at == _CORRUPT_CHAIN:
                 raise ShmError(f"{self.arena.path}: a bucket is damaged beyond repair")
         return at
 
-    def _stamp(self, at: int) -> int:
-        stamp = self.arena.u32(at + _GENERATION)
+    def _record_change_stamp(self, at: int) -> int:
+        stamp = self.arena.u32(at + _SLOT_GENERATION_OFFSET)
         return stamp << 32 | at >> 5
 
     def read_slot_key(self, at: int) -> bytes:
         """Return the key of the record in the slot at offset `at`."""
-        return self.arena.copy(at + _HEADER, self.arena.u32(at + _KEY_LENGTH))
+        return self.arena.copy(at + _SLOT_HEADER_BYTES, self.arena.u32(at + _KEY_LENGTH_OFFSET))
 
     def record_checksum(self, at: int, length: int) -> int:
         """Compute the checksum of the record at `at`; `length` covers key and payload."""
-        return self.arena.hash_range(at + _HASH, _HEADER - _HASH + length, self.seed) & _MASK32
+        return (
+            self.arena.hash_range(
+                at + _SLOT_HASH_OFFSET, _SLOT_HEADER_BYTES - _SLOT_HASH_OFFSET + length, self.seed
+            )
+            & _MASK32
+        )
 
     def is_valid_record(self, at: int, bucket: int) -> bool:
         """Return True if the slot at `at` holds an intact, live record of `bucket`."""
         size = self.slabs.slot_size(at)
-        if size == 0 or self.arena.u32(at + _STATE) != _LIVE:
+        if size == 0 or self.arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_LIVE:
             return False
-        key_length = self.arena.u32(at + _KEY_LENGTH)
-        length = self.arena.u32(at + _PAYLOAD_LENGTH)
-        if _HEADER + key_length + length > size:
+        key_length = self.arena.u32(at + _KEY_LENGTH_OFFSET)
+        length = self.arena.u32(at + _PAYLOAD_LENGTH_OFFSET)
+        if _SLOT_HEADER_BYTES + key_length + length > size:
             return False
-        if self.arena.u32(at + _HASH) & self.bucket_mask != bucket:
+        if self.arena.u32(at + _SLOT_HASH_OFFSET) & self.bucket_mask != bucket:
             return False
-        return self.arena.u32(at + _CHECKSUM) == self.record_checksum(at, key_length + length)
+        return self.arena.u32(at + _SLOT_CHECKSUM_OFFSET) == self.record_checksum(
+            at, key_length + length
+        )
 
     def repair_stripe(self, stripe: int) -> int:
         """Remove corrupt records from a stripe (the buckets that share one lock).
 
         The stripe's record counts are then recomputed. The stripe's lock must be held.
         """
-        stripe_at = self.stripes_at + stripe * _LINE
+        stripe_at = self.stripes_offset + stripe * _CACHE_LINE_BYTES
         records = 0
         units = 0
-        self.arena.put_u32(stripe_at + _EPOCH, (self.arena.u32(stripe_at + _EPOCH) + 1) & _MASK32)
+        self.arena.put_u32(
+            stripe_at + _STRIPE_EPOCH_OFFSET,
+            (self.arena.u32(stripe_at + _STRIPE_EPOCH_OFFSET) + 1) & _MASK32,
+        )
         for bucket in range(stripe, self.bucket_mask + 1, self.stripe_mask + 1):
             if self.arena.u32(self.bucket_head_offset(bucket)) == 0:
                 continue  # most buckets of a sparse table are empty
@@ -170,10 +182,10 @@ class HashChains:
             at = self.slabs.follow_link(self.bucket_head_offset(bucket))
             while at != 0:
                 records += 1
-                units += self.arena.u32(at + _UNITS)
-                at = self.slabs.follow_link(at + _NEXT)
-        self.arena.put_u32(stripe_at + _COUNT, records)
-        self.arena.put_u64(stripe_at + _UNITS_SUM, units)
+                units += self.arena.u32(at + _SLOT_GAUGE_OFFSET)
+                at = self.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
+        self.arena.put_u32(stripe_at + _STRIPE_RECORD_COUNT_OFFSET, records)
+        self.arena.put_u64(stripe_at + _STRIPE_GAUGE_SUM_OFFSET, units)
         if self.changes is not None:  # records were dropped, or a crashed writer logged nothing
             self.changes.append_stripe_change(self.table_id, stripe)
         return 0
@@ -189,13 +201,13 @@ class HashChains:
         at = self.slabs.follow_link(link_at)
         while at != 0:
             if self.is_valid_record(at, bucket):
-                link_at = at + _NEXT
+                link_at = at + _SLOT_NEXT_OFFSET
             else:
-                follows = self.arena.u32(at + _NEXT) if self.slabs.slot_size(at) else 0
+                follows = self.arena.u32(at + _SLOT_NEXT_OFFSET) if self.slabs.slot_size(at) else 0
                 self.arena.put_u32(link_at, follows)
                 dropped += 1
             steps += 1
-            if steps > 2 * _MAX_CHAIN:
+            if steps > 2 * _MAX_CHAIN_LENGTH:
                 self.arena.put_u32(self.bucket_head_offset(bucket), 0)
                 return dropped + 1
             at = self.slabs.follow_link(link_at)
@@ -206,11 +218,13 @@ class HashChains:
 
         It is set to the sum of the exact counts that are kept with each lock.
         """
-        self.arena.put_u64(_RECORDS_AT, self._sum_counts())
+        self.arena.put_u64(_RECORD_COUNT_OFFSET, self._sum_stripe_record_counts())
         return 0
 
-    def _sum_counts(self) -> int:
+    def _sum_stripe_record_counts(self) -> int:
         total = 0
         for stripe in range(self.stripe_mask + 1):
-            total += self.arena.u32(self.stripes_at + stripe * _LINE + _COUNT)
+            total += self.arena.u32(
+                self.stripes_offset + stripe * _CACHE_LINE_BYTES + _STRIPE_RECORD_COUNT_OFFSET
+            )
         return total

@@ -3,7 +3,7 @@ from libc.stdint cimport uint64_t
 
 from proxy.shm.changes cimport ChangeRing, ring_units_for_key
 
-cdef int _OVERRUN, _PASSED, _STRIPE, _WAITING
+cdef int _ENTRY_OVERWRITTEN, _ENTRY_SKIPPED, _ENTRY_STRIPE_CHANGED, _NO_ENTRY_YET
 cdef long long _PUBLISH_TIMEOUT_MS
 
 
@@ -16,7 +16,8 @@ cdef class TableChange:
 
 
 @cython.locals(change=TableChange)
-cpdef TableChange make_change(int table, bytes key, long long stripe=*, uint64_t ends=*)
+cpdef TableChange make_table_change(int table, bytes key, long long stripe=*,
+    uint64_t end_position=*)
 
 
 @cython.final
@@ -24,7 +25,7 @@ cdef class ChangeReader:
     cdef readonly ChangeRing ring
     cdef readonly uint64_t position
     cdef readonly bint overrun
-    cdef uint64_t _lost
+    cdef uint64_t _last_lost_change_count
     cdef long long _waiting_since_ms
 
     cpdef skip_to_ring_head(self)
@@ -32,5 +33,5 @@ cdef class ChangeReader:
     cpdef list read_changes(self, Py_ssize_t limit, long long now_ms)
     @cython.locals(ring=ChangeRing, state=int)
     cpdef int read_next_entry(self, long long now_ms) except -1
-    cpdef bint skip_own_change(self, bytes key, uint64_t ends) except -1
-    cdef bint _has_wait_expired(self, long long now_ms) except *
+    cpdef bint skip_own_change(self, bytes key, uint64_t end_position) except -1
+    cdef bint _has_publish_timed_out(self, long long now_ms) except *

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import cython
 
-from proxy.shm.changes import OVERRUN, PASSED, STRIPE, WAITING, ChangeRing, ring_units_for_key
+from proxy.shm.changes import (
+    ENTRY_OVERWRITTEN,
+    ENTRY_SKIPPED,
+    ENTRY_STRIPE_CHANGED,
+    NO_ENTRY_YET,
+    ChangeRing,
+    ring_units_for_key,
+)
 
 PUBLISH_TIMEOUT_MS = 20  # wait for a stalled writer to publish a reserved entry
-_OVERRUN = OVERRUN
-_PASSED = PASSED
-_STRIPE = STRIPE
-_WAITING = WAITING
+_ENTRY_OVERWRITTEN = ENTRY_OVERWRITTEN
+_ENTRY_SKIPPED = ENTRY_SKIPPED
+_ENTRY_STRIPE_CHANGED = ENTRY_STRIPE_CHANGED
+_NO_ENTRY_YET = NO_ENTRY_YET
 _PUBLISH_TIMEOUT_MS = PUBLISH_TIMEOUT_MS
 
 
@@ -41,13 +48,15 @@ class TableChange:
         return f"<Change of {self.key or self.stripe!r} in table {self.table}>"
 
 
-def make_change(table: int, key: bytes, stripe: int = -1, ends: int = 0) -> TableChange:
+def make_table_change(
+    table: int, key: bytes, stripe: int = -1, end_position: int = 0
+) -> TableChange:
     """Create a `TableChange` without a constructor call, for speed: every REGISTER needs one."""
     change = TableChange.__new__(TableChange)
     change.table = table
     change.key = key
     change.stripe = stripe
-    change.end_position = ends
+    change.end_position = end_position
     return change
 
 
@@ -62,7 +71,7 @@ class ChangeReader:
         self.ring = ring
         self.position = ring.head_position
         self.overrun = False
-        self._lost = ring.lost_change_count
+        self._last_lost_change_count = ring.lost_change_count
         self._waiting_since_ms = -1
 
     def skip_to_ring_head(self) -> None:
@@ -71,7 +80,7 @@ class ChangeReader:
         Call this before rereading the tables in full, so that no change made during the reread is
         missed.
         """
-        self._lost = self.ring.lost_change_count
+        self._last_lost_change_count = self.ring.lost_change_count
         self.position = self.ring.head_position
         self.overrun = False
         self._waiting_since_ms = -1
@@ -86,13 +95,13 @@ class ChangeReader:
         ring = self.ring
         while len(found) < limit:
             state = self.read_next_entry(now_ms)
-            if state in (_WAITING, _OVERRUN):
+            if state in (_NO_ENTRY_YET, _ENTRY_OVERWRITTEN):
                 break
-            if state == _STRIPE:
+            if state == _ENTRY_STRIPE_CHANGED:
                 stripe = int.from_bytes(ring.key, "little")
-                found.append(make_change(ring.table, b"", stripe, ring.next_position))
+                found.append(make_table_change(ring.table, b"", stripe, ring.next_position))
             else:
-                found.append(make_change(ring.table, ring.key, -1, ring.next_position))
+                found.append(make_table_change(ring.table, ring.key, -1, ring.next_position))
         return found
 
     def read_next_entry(self, now_ms: int) -> int:
@@ -103,36 +112,36 @@ class ChangeReader:
         the ring's `table` and `key` attributes.
         """
         ring = self.ring
-        if ring.lost_change_count != self._lost:
+        if ring.lost_change_count != self._last_lost_change_count:
             self.overrun = True
         while not self.overrun:
             state = ring.read_entry(self.position)
-            if state == _OVERRUN:
+            if state == _ENTRY_OVERWRITTEN:
                 self.overrun = True
-            elif state == _WAITING:
-                if self.position == ring.head_position or not self._has_wait_expired(now_ms):
-                    return _WAITING
+            elif state == _NO_ENTRY_YET:
+                if self.position == ring.head_position or not self._has_publish_timed_out(now_ms):
+                    return _NO_ENTRY_YET
                 # on the next read it is either skipped or published
                 ring.skip_unpublished_entry(self.position)
             else:
                 self.position = ring.next_position
                 self._waiting_since_ms = -1
-                if state != _PASSED:
+                if state != _ENTRY_SKIPPED:
                     return state
-        return _OVERRUN
+        return _ENTRY_OVERWRITTEN
 
-    def skip_own_change(self, key: bytes, ends: int) -> bool:
+    def skip_own_change(self, key: bytes, end_position: int) -> bool:
         """Skip the change log entry for a write that this process made itself.
 
-        `key` is the record's key and `ends` is the log position after the entry. Return False and
-        do nothing if it is not the next unread entry.
+        `key` is the record's key and `end_position` is the log position after the entry. Return
+        False and do nothing if it is not the next unread entry.
         """
-        if self.position + ring_units_for_key(key) != ends:
+        if self.position + ring_units_for_key(key) != end_position:
             return False
-        self.position = ends
+        self.position = end_position
         return True
 
-    def _has_wait_expired(self, now_ms: int) -> bool:
+    def _has_publish_timed_out(self, now_ms: int) -> bool:
         if self._waiting_since_ms < 0:
             self._waiting_since_ms = now_ms
         return now_ms - self._waiting_since_ms >= _PUBLISH_TIMEOUT_MS

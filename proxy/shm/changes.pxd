@@ -4,18 +4,21 @@ from libc.stdint cimport uint16_t, uint32_t, uint64_t
 from proxy.shm.arena cimport Arena, hash64
 
 cdef unsigned long long _MASK32
-cdef size_t _HEAD_AT, _LOST_AT, _READERS_AT, _DONE, _LINE, _UNITS_AT, _UNIT
-cdef size_t _CHECK, _TABLE, _LENGTH, _KEY, _FIRST_UNIT_KEY_BYTES, _NEXT_UNIT_KEY_BYTES
-cdef uint64_t _PUBLISHED, _CONTINUED, _SKIPPED
-cdef uint32_t _WHOLE_STRIPE, _MAX_READERS
+cdef size_t _RING_HEAD_OFFSET, _LOST_CHANGE_COUNT_OFFSET, _READER_STATES_OFFSET
+cdef size_t _PROCESSED_POSITION_OFFSET, _CACHE_LINE_BYTES, _RING_DATA_OFFSET, _RING_UNIT_BYTES
+cdef size_t _ENTRY_CHECKSUM_OFFSET, _ENTRY_TABLE_ID_OFFSET, _ENTRY_KEY_LENGTH_OFFSET
+cdef size_t _ENTRY_KEY_OFFSET, _FIRST_UNIT_KEY_BYTES, _NEXT_UNIT_KEY_BYTES
+cdef uint64_t _UNIT_STATE_PUBLISHED, _UNIT_STATE_CONTINUATION, _UNIT_STATE_SKIPPED
+cdef uint32_t _STRIPE_KEY_LENGTH_MARKER, _MAX_READERS
 cdef size_t _MAX_KEY_BYTES
-cdef int _ATTEMPTS, _STATE_BITS, _WAITING, _READ, _STRIPE, _PASSED, _OVERRUN
+cdef int _MAX_APPEND_ATTEMPTS, _STATE_BITS, _NO_ENTRY_YET, _ENTRY_RECORD_CHANGED
+cdef int _ENTRY_STRIPE_CHANGED, _ENTRY_SKIPPED, _ENTRY_OVERWRITTEN
 
 
 @cython.final
 cdef class ChangeRing:
     cdef readonly Arena arena
-    cdef readonly uint64_t units, next_position, last_appended
+    cdef readonly uint64_t units, next_position, last_appended_position
     cdef readonly uint32_t table
     cdef readonly bytes key
     cdef uint64_t _cached_head
@@ -44,7 +47,7 @@ cdef class ChangeRing:
     cpdef bint is_reader_sleeping(self, uint32_t reader) except -1
     cpdef int set_processed_position(self, uint32_t reader, uint64_t position) except -1
     cpdef uint64_t processed_position(self, uint32_t reader) except? 0
-    cdef size_t _reader_at(self, uint32_t reader) except 0
+    cdef size_t _reader_state_offset(self, uint32_t reader) except 0
 
 
 @cython.locals(size="size_t")

@@ -43,41 +43,41 @@ LAYOUT = (
     "u64 position << 2 + state, u32 check, u16 table, u16 key length, 48 of the key, or "
     "u64 position << 2 + state, 56 of the key"
 )
-WHOLE_STRIPE = 0xFFFF  # special key length: the key is a stripe number
+STRIPE_KEY_LENGTH_MARKER = 0xFFFF  # special key length: the key is a stripe number
 MAX_KEY_BYTES = 1_000
 MAX_READERS = 4
 # Results of `ChangeRing.read_entry`.
-WAITING = 0  # no entry yet
-READ = 1  # the key of a changed record
-STRIPE = 2  # a stripe number: any of its records may have changed
-PASSED = 3  # a skipped or continuation unit
-OVERRUN = 4  # the entry has been overwritten
+NO_ENTRY_YET = 0  # no entry yet
+ENTRY_RECORD_CHANGED = 1  # the key of a changed record
+ENTRY_STRIPE_CHANGED = 2  # a stripe number: any of its records may have changed
+ENTRY_SKIPPED = 3  # a skipped or continuation unit
+ENTRY_OVERWRITTEN = 4  # the entry has been overwritten
 
-_HEAD_AT = layout.HEADER_BYTES
-_LOST_AT = _HEAD_AT + layout.CACHE_LINE_BYTES
-_READERS_AT = _LOST_AT + layout.CACHE_LINE_BYTES
-_DONE = 8
+_RING_HEAD_OFFSET = layout.HEADER_BYTES
+_LOST_CHANGE_COUNT_OFFSET = _RING_HEAD_OFFSET + layout.CACHE_LINE_BYTES
+_READER_STATES_OFFSET = _LOST_CHANGE_COUNT_OFFSET + layout.CACHE_LINE_BYTES
+_PROCESSED_POSITION_OFFSET = 8
 _MAX_READERS = MAX_READERS
-_LINE = layout.CACHE_LINE_BYTES
-_UNITS_AT = 2 * layout.HEADER_BYTES
-_UNIT = 64
-_CHECK = 8
-_TABLE = 12
-_LENGTH = 14
-_KEY = 16
+_CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
+_RING_DATA_OFFSET = 2 * layout.HEADER_BYTES
+_RING_UNIT_BYTES = 64
+_ENTRY_CHECKSUM_OFFSET = 8
+_ENTRY_TABLE_ID_OFFSET = 12
+_ENTRY_KEY_LENGTH_OFFSET = 14
+_ENTRY_KEY_OFFSET = 16
 _FIRST_UNIT_KEY_BYTES = 48
 _NEXT_UNIT_KEY_BYTES = 56
-_PUBLISHED = 1
-_CONTINUED = 2
-_SKIPPED = 3
-_WHOLE_STRIPE = WHOLE_STRIPE
+_UNIT_STATE_PUBLISHED = 1
+_UNIT_STATE_CONTINUATION = 2
+_UNIT_STATE_SKIPPED = 3
+_STRIPE_KEY_LENGTH_MARKER = STRIPE_KEY_LENGTH_MARKER
 _MAX_KEY_BYTES = MAX_KEY_BYTES
-_WAITING = WAITING
-_READ = READ
-_STRIPE = STRIPE
-_PASSED = PASSED
-_OVERRUN = OVERRUN
-_ATTEMPTS = 8
+_NO_ENTRY_YET = NO_ENTRY_YET
+_ENTRY_RECORD_CHANGED = ENTRY_RECORD_CHANGED
+_ENTRY_STRIPE_CHANGED = ENTRY_STRIPE_CHANGED
+_ENTRY_SKIPPED = ENTRY_SKIPPED
+_ENTRY_OVERWRITTEN = ENTRY_OVERWRITTEN
+_MAX_APPEND_ATTEMPTS = 8
 _STATE_BITS = 2
 
 
@@ -93,18 +93,18 @@ class ChangeRing:
         self.table = 0  # result of the last `read`
         self.key = b""
         self.next_position = 0
-        self.last_appended = 0  # position after this process's last entry
+        self.last_appended_position = 0  # position after this process's last entry
         self._cached_head = 0  # cached head, to avoid reading a contended cache line
-        self.units = (arena.size - _UNITS_AT) // _UNIT
+        self.units = (arena.size - _RING_DATA_OFFSET) // _RING_UNIT_BYTES
 
     @staticmethod
     def create(path: str | None = None, units: int = 65_536) -> ChangeRing:
         """Create an empty ring of `units` (a power of two); anonymous if `path` is None."""
         if units < 64 or units & (units - 1):
             raise ShmError(f"a change ring of {units} units is not possible: a power of two >= 64")
-        total = _UNITS_AT + units * _UNIT
+        total = _RING_DATA_OFFSET + units * _RING_UNIT_BYTES
         arena = layout.allocate_shared_file(path, total)
-        arena.put_u64(_HEAD_AT, units)  # puts never-written units before every position
+        arena.put_u64(_RING_HEAD_OFFSET, units)  # puts never-written units before every position
         layout.write_header(arena, KIND, LAYOUT, (units,))
         return ChangeRing(arena)
 
@@ -112,7 +112,9 @@ class ChangeRing:
     def from_arena(arena: Arena) -> ChangeRing:
         """Return the change ring in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
-        layout.raise_if_header_mismatch(arena, _UNITS_AT + header.geometry[0] * _UNIT != arena.size)
+        layout.raise_if_header_mismatch(
+            arena, _RING_DATA_OFFSET + header.geometry[0] * _RING_UNIT_BYTES != arena.size
+        )
         return ChangeRing(arena)
 
     # -- writers ---------------------------------------------------------------------------------
@@ -126,61 +128,63 @@ class ChangeRing:
 
         Return the ring position after the new entry.
         """
-        return self._append(table, _WHOLE_STRIPE, stripe.to_bytes(4, "little"))
+        return self._append(table, _STRIPE_KEY_LENGTH_MARKER, stripe.to_bytes(4, "little"))
 
     def _append(self, table: int, length: int, key: bytes) -> int:
         size = len(key)
         if size > _MAX_KEY_BYTES:
             return self._record_lost_change()
         units = ring_units_for_key(key)
-        for _attempt in range(_ATTEMPTS):
-            position = self.arena.fetch_add_u64(_HEAD_AT, units)
+        for _attempt in range(_MAX_APPEND_ATTEMPTS):
+            position = self.arena.fetch_add_u64(_RING_HEAD_OFFSET, units)
             at = self._unit_offset(position)
             held = self.arena.u64(at)
-            self.arena.put_u32(at + _CHECK, self._checksum(position, table, length, key))
-            self.arena.put_u16(at + _TABLE, table)
-            self.arena.put_u16(at + _LENGTH, length)
+            self.arena.put_u32(
+                at + _ENTRY_CHECKSUM_OFFSET, self._checksum(position, table, length, key)
+            )
+            self.arena.put_u16(at + _ENTRY_TABLE_ID_OFFSET, table)
+            self.arena.put_u16(at + _ENTRY_KEY_LENGTH_OFFSET, length)
             if units == 1:
-                self.arena.put(at + _KEY, key)
+                self.arena.put(at + _ENTRY_KEY_OFFSET, key)
             else:
                 self._write_long_key(position, key)
             if held >> _STATE_BITS < position and self.arena.compare_swap_u64(
-                at, held, position << _STATE_BITS | _PUBLISHED
+                at, held, position << _STATE_BITS | _UNIT_STATE_PUBLISHED
             ):  # commit point
-                self.last_appended = position + units
+                self.last_appended_position = position + units
                 return position + units
-            if self.arena.u64(_HEAD_AT) > position + self.units:
+            if self.arena.u64(_RING_HEAD_OFFSET) > position + self.units:
                 break  # stalled for a whole lap; may have overwritten other entries
         return self._record_lost_change()
 
     def _write_long_key(self, position: int, key: bytes) -> int:
-        self.arena.put(self._unit_offset(position) + _KEY, key[:_FIRST_UNIT_KEY_BYTES])
+        self.arena.put(self._unit_offset(position) + _ENTRY_KEY_OFFSET, key[:_FIRST_UNIT_KEY_BYTES])
         done = _FIRST_UNIT_KEY_BYTES
         while done < len(key):
             position += 1
             at = self._unit_offset(position)
             self.arena.put(at + 8, key[done : done + _NEXT_UNIT_KEY_BYTES])
-            self.arena.put_u64(at, position << _STATE_BITS | _CONTINUED)
+            self.arena.put_u64(at, position << _STATE_BITS | _UNIT_STATE_CONTINUATION)
             done += _NEXT_UNIT_KEY_BYTES
         return 0
 
     def _record_lost_change(self) -> int:
         """Count a table write that could not be logged, so that readers reread all tables."""
-        self.arena.add_u64(_LOST_AT, 1)
-        self.last_appended = self.arena.fetch_add_u64(_HEAD_AT, 1) + 1
-        return self.last_appended
+        self.arena.add_u64(_LOST_CHANGE_COUNT_OFFSET, 1)
+        self.last_appended_position = self.arena.fetch_add_u64(_RING_HEAD_OFFSET, 1) + 1
+        return self.last_appended_position
 
     # -- readers ---------------------------------------------------------------------------------
 
     @property
     def head_position(self) -> int:
         """The position of the next entry. A reader that wants only new changes starts here."""
-        return self.arena.u64(_HEAD_AT)
+        return self.arena.u64(_RING_HEAD_OFFSET)
 
     @property
     def lost_change_count(self) -> int:
         """The number of changes that could not be logged."""
-        return self.arena.u64(_LOST_AT)
+        return self.arena.u64(_LOST_CHANGE_COUNT_OFFSET)
 
     def read_entry(self, position: int) -> int:
         """Read the change ring entry at `position` and return a code for what was found.
@@ -191,28 +195,32 @@ class ChangeRing:
         overwritten.
         """
         if position >= self._cached_head:
-            self._cached_head = self.arena.u64(_HEAD_AT)
+            self._cached_head = self.arena.u64(_RING_HEAD_OFFSET)
             if position >= self._cached_head:
-                return _WAITING
+                return _NO_ENTRY_YET
         at = self._unit_offset(position)
         word = self.arena.u64(at)
         if word >> _STATE_BITS != position:
-            return _OVERRUN if word >> _STATE_BITS > position else _WAITING
+            return _ENTRY_OVERWRITTEN if word >> _STATE_BITS > position else _NO_ENTRY_YET
         self.next_position = position + 1
-        if word & 3 != _PUBLISHED:
-            return _PASSED
-        table = self.arena.u16(at + _TABLE)
-        length = self.arena.u16(at + _LENGTH)
-        size = 4 if length == _WHOLE_STRIPE else length
+        if word & 3 != _UNIT_STATE_PUBLISHED:
+            return _ENTRY_SKIPPED
+        table = self.arena.u16(at + _ENTRY_TABLE_ID_OFFSET)
+        length = self.arena.u16(at + _ENTRY_KEY_LENGTH_OFFSET)
+        size = 4 if length == _STRIPE_KEY_LENGTH_MARKER else length
         if size > _MAX_KEY_BYTES:
-            return _OVERRUN
+            return _ENTRY_OVERWRITTEN
         key = self._read_key(position, size)
-        if self.arena.u32(at + _CHECK) != self._checksum(position, table, length, key):
-            return _OVERRUN
+        if self.arena.u32(at + _ENTRY_CHECKSUM_OFFSET) != self._checksum(
+            position, table, length, key
+        ):
+            return _ENTRY_OVERWRITTEN
         self.next_position = position + ring_units_for_key(key)
         self.table = table
         self.key = key
-        return _STRIPE if length == _WHOLE_STRIPE else _READ
+        return (
+            _ENTRY_STRIPE_CHANGED if length == _STRIPE_KEY_LENGTH_MARKER else _ENTRY_RECORD_CHANGED
+        )
 
     def skip_unpublished_entry(self, position: int) -> bool:
         """Skip a change log entry that a stalled or crashed writer reserved but never completed.
@@ -224,10 +232,12 @@ class ChangeRing:
         held = self.arena.u64(at)
         if held >> _STATE_BITS >= position:
             return False
-        return self.arena.compare_swap_u64(at, held, position << _STATE_BITS | _SKIPPED)
+        return self.arena.compare_swap_u64(at, held, position << _STATE_BITS | _UNIT_STATE_SKIPPED)
 
     def _read_key(self, position: int, size: int) -> bytes:
-        key = self.arena.copy(self._unit_offset(position) + _KEY, min(size, _FIRST_UNIT_KEY_BYTES))
+        key = self.arena.copy(
+            self._unit_offset(position) + _ENTRY_KEY_OFFSET, min(size, _FIRST_UNIT_KEY_BYTES)
+        )
         done = _FIRST_UNIT_KEY_BYTES
         while done < size:
             position += 1
@@ -238,7 +248,7 @@ class ChangeRing:
         return key
 
     def _unit_offset(self, position: int) -> int:
-        return _UNITS_AT + (position & (self.units - 1)) * _UNIT
+        return _RING_DATA_OFFSET + (position & (self.units - 1)) * _RING_UNIT_BYTES
 
     def _checksum(self, position: int, table: int, length: int, key: bytes) -> int:
         return hash64(key, position << 32 | table << 16 | length) & _MASK32
@@ -251,41 +261,43 @@ class ChangeRing:
         `cursor` is the reader's position. Return False, and withdraw the request, if there are
         already unread entries.
         """
-        at = self._reader_at(reader)
+        at = self._reader_state_offset(reader)
         self.arena.put_u32(at, 1)
         self.arena.fence()
-        if self.arena.u64(_HEAD_AT) == cursor:
+        if self.arena.u64(_RING_HEAD_OFFSET) == cursor:
             return True
         self.arena.put_u32(at, 0)
         return False
 
     def cancel_reader_wakeup(self, reader: int) -> int:
         """Cancel a reader's request to be woken."""
-        self.arena.put_u32(self._reader_at(reader), 0)
+        self.arena.put_u32(self._reader_state_offset(reader), 0)
         return 0
 
     def is_reader_sleeping(self, reader: int) -> bool:
-        """Return True if a reader has asked to be woken. Writers check this after appending."""
+        """Return True if a process that reads the change log has asked to be woken by the next
+        write.
+        """
         self.arena.fence()
-        return self.arena.u32(self._reader_at(reader)) != 0
+        return self.arena.u32(self._reader_state_offset(reader)) != 0
 
     def set_processed_position(self, reader: int, position: int) -> int:
         """Record that a reader has stored or sent all changes before `position`."""
-        self.arena.put_u64(self._reader_at(reader) + _DONE, position)
+        self.arena.put_u64(self._reader_state_offset(reader) + _PROCESSED_POSITION_OFFSET, position)
         return 0
 
     def processed_position(self, reader: int) -> int:
         """Return the position up to which a reader has processed the changes."""
-        return self.arena.u64(self._reader_at(reader) + _DONE)
+        return self.arena.u64(self._reader_state_offset(reader) + _PROCESSED_POSITION_OFFSET)
 
-    def _reader_at(self, reader: int) -> int:
+    def _reader_state_offset(self, reader: int) -> int:
         if reader >= _MAX_READERS:
             raise ShmError(f"there is no reader {reader} of the change ring")
-        return _READERS_AT + reader * _LINE
+        return _READER_STATES_OFFSET + reader * _CACHE_LINE_BYTES
 
 
 def ring_units_for_key(key: bytes) -> int:
-    """Return the number of ring units that an entry for `key` occupies."""
+    """Return how many 64-byte units the change log entry for a record key occupies."""
     size = len(key)
     return (
         1

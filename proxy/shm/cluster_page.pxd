@@ -3,8 +3,9 @@ from libc.stdint cimport uint64_t
 
 from proxy.shm.arena cimport Arena
 
-cdef size_t _INCARNATION, _TOMBSTONE_HORIZON, _SETTLED, _GRACE, _CHANGES
-cdef uint64_t _SYNCED, _ACTIVE, _EPOCH
+cdef size_t _CLUSTERER_EPOCH_OFFSET, _TOMBSTONE_CUTOFF_OFFSET, _REPLICATED_VERSION_OFFSET
+cdef size_t _EXPIRY_GRACE_OFFSET, _TAG_CHANGE_COUNT_OFFSET
+cdef uint64_t _CLUSTER_SYNCED_BIT, _TAG_ACTIVE_BIT, _TAG_EPOCH_MASK
 
 
 @cython.final
@@ -26,7 +27,7 @@ cdef class SharedClusterState:
     cpdef tuple expiry_cutoffs(self, bytes tag=*)
     cpdef uint64_t fully_replicated_version(self) except? 0
     cpdef int set_expiry_cutoffs(
-        self, uint64_t before, uint64_t settled, uint64_t grace_s
+        self, uint64_t tombstone_cutoff, uint64_t replicated_version, uint64_t grace_s
     ) except -1
     cpdef bint is_synced(self, uint64_t cluster) except *
     @cython.locals(word="uint64_t")

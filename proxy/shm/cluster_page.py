@@ -32,20 +32,22 @@ LAYOUT = (
     " | 64 x u64 tag: active at bit 63, epoch"
 )
 
-_INCARNATION = layout.HEADER_BYTES
-_TOMBSTONE_HORIZON = layout.HEADER_BYTES + 8
-_SETTLED = layout.HEADER_BYTES + 16
-_GRACE = layout.HEADER_BYTES + 24
-_CHANGES = layout.HEADER_BYTES + 32
-_PEER_STATE = layout.HEADER_BYTES + 40  # not in `LAYOUT`, because earlier versions share the file
-_CLUSTERS_AT = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
-_TAGS_AT = _CLUSTERS_AT + layout.CACHE_LINE_BYTES
-_SIZE = _TAGS_AT + 8 * MAX_SHARING_TAGS
-_CLUSTERS = MAX_CLUSTERS
-_TAGS = MAX_SHARING_TAGS
-_SYNCED = 1 << 32  # Cython would compile a literal over 31 bits to a Python int
-_ACTIVE = 1 << 63
-_EPOCH = _ACTIVE - 1
+_CLUSTERER_EPOCH_OFFSET = layout.HEADER_BYTES
+_TOMBSTONE_CUTOFF_OFFSET = layout.HEADER_BYTES + 8
+_REPLICATED_VERSION_OFFSET = layout.HEADER_BYTES + 16
+_EXPIRY_GRACE_OFFSET = layout.HEADER_BYTES + 24
+_TAG_CHANGE_COUNT_OFFSET = layout.HEADER_BYTES + 32
+_PEER_STATE_OFFSET = (
+    layout.HEADER_BYTES + 40
+)  # not in `LAYOUT`, because earlier versions share the file
+_CLUSTER_STATES_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
+_SHARING_TAGS_OFFSET = _CLUSTER_STATES_OFFSET + layout.CACHE_LINE_BYTES
+_FILE_BYTES = _SHARING_TAGS_OFFSET + 8 * MAX_SHARING_TAGS
+_MAX_CLUSTERS = MAX_CLUSTERS
+_MAX_SHARING_TAGS = MAX_SHARING_TAGS
+_CLUSTER_SYNCED_BIT = 1 << 32  # Cython would compile a literal over 31 bits to a Python int
+_TAG_ACTIVE_BIT = 1 << 63
+_TAG_EPOCH_MASK = _TAG_ACTIVE_BIT - 1
 
 PEERS_IN_SYNC = 0  # this node knows what its peers know about calls, or has given up waiting
 PEERS_AWAITED = 1  # a peer is unreachable or has just returned, and may know more
@@ -62,14 +64,16 @@ class SharedClusterState:
     def __init__(
         self, arena: Arena, node: int, tags: Sequence[str], cluster_offsets: Sequence[int]
     ) -> None:
-        if len(tags) > _TAGS or len(cluster_offsets) > _CLUSTERS:
-            raise ShmError(f"at most {_TAGS} sharing tags and {_CLUSTERS} clusters")
+        if len(tags) > _MAX_SHARING_TAGS or len(cluster_offsets) > _MAX_CLUSTERS:
+            raise ShmError(f"at most {_MAX_SHARING_TAGS} sharing tags and {_MAX_CLUSTERS} clusters")
         self.arena = arena
         self.node = node
         self.tags = tuple(tags)
-        self.tag_offsets = {tag.encode(): _TAGS_AT + 8 * place for place, tag in enumerate(tags)}
+        self.tag_offsets = {
+            tag.encode(): _SHARING_TAGS_OFFSET + 8 * place for place, tag in enumerate(tags)
+        }
         self.cluster_offsets = {
-            number: _CLUSTERS_AT + 8 * at for at, number in enumerate(cluster_offsets)
+            number: _CLUSTER_STATES_OFFSET + 8 * at for at, number in enumerate(cluster_offsets)
         }
 
     @staticmethod
@@ -85,8 +89,8 @@ class SharedClusterState:
         All sharing tags are in backup state, no cluster is synced, and no tombstone may be dropped
         yet.
         """
-        arena = layout.allocate_shared_file(path, _SIZE)
-        layout.write_header(arena, KIND, LAYOUT, (_TAGS, _CLUSTERS))
+        arena = layout.allocate_shared_file(path, _FILE_BYTES)
+        layout.write_header(arena, KIND, LAYOUT, (_MAX_SHARING_TAGS, _MAX_CLUSTERS))
         page = SharedClusterState(arena, node, tags, clusters)
         page.set_expiry_cutoffs(0, 0, grace_s)
         return page
@@ -98,7 +102,8 @@ class SharedClusterState:
         """Return the shared cluster state in an existing memory mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
         layout.raise_if_header_mismatch(
-            arena, header.geometry[:2] != (_TAGS, _CLUSTERS) or arena.size != _SIZE
+            arena,
+            header.geometry[:2] != (_MAX_SHARING_TAGS, _MAX_CLUSTERS) or arena.size != _FILE_BYTES,
         )
         return SharedClusterState(arena, node, tags, clusters)
 
@@ -109,7 +114,7 @@ class SharedClusterState:
         at = self.tag_offsets.get(tag)
         if at is None:
             return False
-        return self.arena.u64(at) & _ACTIVE != 0
+        return self.arena.u64(at) & _TAG_ACTIVE_BIT != 0
 
     def is_responsible_for(self, tag: bytes, owner: int) -> bool:
         """Return True if this node is responsible for a replicated record.
@@ -120,7 +125,7 @@ class SharedClusterState:
         at = self.tag_offsets.get(tag)
         if at is None:
             return owner == self.node
-        return self.arena.u64(at) & _ACTIVE != 0
+        return self.arena.u64(at) & _TAG_ACTIVE_BIT != 0
 
     def has_tag(self, tag: bytes) -> bool:
         """Return True if the sharing tag is configured on this node."""
@@ -132,22 +137,22 @@ class SharedClusterState:
         Return 0 if the tag has never changed or is not configured.
         """
         at = self.tag_offsets.get(tag)
-        return 0 if at is None else self.arena.u64(at) & _EPOCH
+        return 0 if at is None else self.arena.u64(at) & _TAG_EPOCH_MASK
 
     def set_sharing_tag_state(self, tag: bytes, epoch: int, active: bool) -> None:
         """Set a sharing tag to active or backup. Only the clusterer may call this."""
         at = self.tag_offsets.get(tag)
-        if at is None or epoch > _EPOCH:
+        if at is None or epoch > _TAG_EPOCH_MASK:
             raise ShmError(f"there is no sharing tag {tag!r} with an epoch of {epoch}")
         word = epoch
         if active:
-            word |= _ACTIVE
+            word |= _TAG_ACTIVE_BIT
         self.arena.put_u64(at, word)
-        self.arena.add_u64(_CHANGES, 1)
+        self.arena.add_u64(_TAG_CHANGE_COUNT_OFFSET, 1)
 
     def tag_change_count(self) -> int:
         """Return a counter that increases whenever a sharing tag changes."""
-        return self.arena.u64(_CHANGES)
+        return self.arena.u64(_TAG_CHANGE_COUNT_OFFSET)
 
     # -- expiry horizon ----------------------------------------------------------------------------
 
@@ -162,39 +167,41 @@ class SharedClusterState:
         node treats none as its own.
         """
         me = self.node
-        grace_s = self.arena.u64(_GRACE)
+        grace_s = self.arena.u64(_EXPIRY_GRACE_OFFSET)
         at = self.tag_offsets.get(tag)
         if at is not None:
-            if self.arena.u64(at) & _ACTIVE != 0:
+            if self.arena.u64(at) & _TAG_ACTIVE_BIT != 0:
                 grace_s = 0
             else:
                 me = 0
-        return me, grace_s, self.arena.u64(_TOMBSTONE_HORIZON)
+        return me, grace_s, self.arena.u64(_TOMBSTONE_CUTOFF_OFFSET)
 
     def fully_replicated_version(self) -> int:
         """Return the record version below which every change has reached all cluster nodes.
 
         No replication frame with an older change is still in transit.
         """
-        return self.arena.u64(_SETTLED)
+        return self.arena.u64(_REPLICATED_VERSION_OFFSET)
 
-    def set_expiry_cutoffs(self, before: int, settled: int, grace_s: int) -> None:
+    def set_expiry_cutoffs(
+        self, tombstone_cutoff: int, replicated_version: int, grace_s: int
+    ) -> None:
         """Store the limits by which all processes decide when to delete replicated records.
 
-        Tombstones with versions below `before` can be dropped. All nodes have every change with a
-        version below `settled`. Records from other nodes are kept for `grace_s` seconds after they
-        expire. Only the clusterer may call this.
+        Tombstones with versions below `tombstone_cutoff` can be dropped. All nodes have every
+        change with a version below `replicated_version`. Records from other nodes are kept for
+        `grace_s` seconds after they expire. Only the clusterer may call this.
         """
-        self.arena.put_u64(_TOMBSTONE_HORIZON, before)
-        self.arena.put_u64(_SETTLED, settled)
-        self.arena.put_u64(_GRACE, grace_s)
+        self.arena.put_u64(_TOMBSTONE_CUTOFF_OFFSET, tombstone_cutoff)
+        self.arena.put_u64(_REPLICATED_VERSION_OFFSET, replicated_version)
+        self.arena.put_u64(_EXPIRY_GRACE_OFFSET, grace_s)
 
     # -- clusterer status --------------------------------------------------------------------------
 
     def is_synced(self, cluster: int) -> bool:
         """Return True if this node has all the data of the reachable nodes in a cluster."""
         at = self.cluster_offsets.get(cluster)
-        return at is not None and self.arena.u64(at) & _SYNCED != 0
+        return at is not None and self.arena.u64(at) & _CLUSTER_SYNCED_BIT != 0
 
     def set_synced(self, cluster: int, synced: bool) -> None:
         """Publish whether this node is in sync with a cluster. Only the clusterer may call this."""
@@ -203,28 +210,36 @@ class SharedClusterState:
             raise ShmError(f"there is no cluster {cluster}")
         word = cluster
         if synced:
-            word |= _SYNCED
+            word |= _CLUSTER_SYNCED_BIT
         self.arena.put_u64(at, word)
 
     def peer_state(self) -> int:
-        """Return `PEERS_IN_SYNC`, `PEERS_LATE`, `PEERS_AWAITED` or `PEERS_CUT_OFF`."""
-        state: int = self.arena.u64(_PEER_STATE)
+        """Return whether a peer node may have dialog updates that this node has not received.
+
+        `PEERS_IN_SYNC` means no, or that the wait for them has timed out. `PEERS_AWAITED` means
+        that a peer is unreachable or has just reconnected. `PEERS_CUT_OFF` means that no peer is
+        reachable and no SIP message has arrived since, so this node may be isolated.
+        """
+        state: int = self.arena.u64(_PEER_STATE_OFFSET)
         return state
 
     def set_peer_state(self, state: int) -> None:
-        """Publish what the peers may know about calls. Only the clusterer may call this."""
-        self.arena.put_u64(_PEER_STATE, state)
+        """Publish whether a peer node may have dialog updates that this node has not received.
+
+        `state` is one of the `PEERS_*` constants. Only the clusterer process may call this.
+        """
+        self.arena.put_u64(_PEER_STATE_OFFSET, state)
 
     def clusterer_start_epoch(self) -> int:
         """Return the number (epoch) that identifies the latest run of the clusterer process.
 
         Return 0 if the clusterer has not been started since the supervisor started.
         """
-        return self.arena.u64(_INCARNATION)
+        return self.arena.u64(_CLUSTERER_EPOCH_OFFSET)
 
     def set_clusterer_start_epoch(self, epoch: int) -> None:
         """Store the number (epoch) that identifies the current run of the clusterer process.
 
         Only the clusterer may call this.
         """
-        self.arena.put_u64(_INCARNATION, epoch)
+        self.arena.put_u64(_CLUSTERER_EPOCH_OFFSET, epoch)

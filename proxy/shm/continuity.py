@@ -11,15 +11,20 @@ from typing import Final
 from proxy.shm import layout
 from proxy.shm.table import SharedHashTable
 
-_SINCE: Final = layout.KIND_WORDS_AT + 40  # rounded up to seconds, for older versions
-_SHUTDOWN_TOKEN: Final = layout.KIND_WORDS_AT + 48
-_SHUTDOWN_TIME: Final = layout.KIND_WORDS_AT + 56
-_SINCE_MS: Final = layout.KIND_WORDS_AT + 80
+_COMPLETE_SINCE_S_OFFSET: Final = (
+    layout.CUSTOM_HEADER_OFFSET + 40
+)  # rounded up to seconds, for older versions
+_SHUTDOWN_TOKEN_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 48
+_SHUTDOWN_TIME_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 56
+_COMPLETE_SINCE_MS_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET + 80
 
 
 def complete_since_ms(table: SharedHashTable) -> int:
     """Return the wall-clock ms since which a table has lost no records; 0 if unknown."""
-    second, exact = table.arena.u64(_SINCE), table.arena.u64(_SINCE_MS)
+    second, exact = (
+        table.arena.u64(_COMPLETE_SINCE_S_OFFSET),
+        table.arena.u64(_COMPLETE_SINCE_MS_OFFSET),
+    )
     since: int = exact if exact // 1_000 + 1 == second else second * 1_000
     return since
 
@@ -31,8 +36,8 @@ def mark_table_complete(table: SharedHashTable, now: float) -> None:
     """
     if complete_since_ms(table) == 0:
         exact = int(now * 1_000)
-        table.arena.put_u64(_SINCE_MS, exact)
-        table.arena.put_u64(_SINCE, exact // 1_000 + 1)
+        table.arena.put_u64(_COMPLETE_SINCE_MS_OFFSET, exact)
+        table.arena.put_u64(_COMPLETE_SINCE_S_OFFSET, exact // 1_000 + 1)
     # older versions delete database rows that predate this and are not in the table
     table.set_legacy_timestamp(0)
 
@@ -43,20 +48,22 @@ def init_complete_since(table: SharedHashTable, now: float) -> None:
     The stored time is kept unless a power cut or damage has lost records, in which case it becomes
     `now`.
     """
-    if not _is_intact(table):
-        table.arena.put_u64(_SINCE, 0)
+    if not _has_lost_no_records(table):
+        table.arena.put_u64(_COMPLETE_SINCE_S_OFFSET, 0)
     mark_table_complete(table, now)
 
 
-def copy_completeness_state(table: SharedHashTable, larger: SharedHashTable) -> None:
+def copy_completeness_state(table: SharedHashTable, larger_table: SharedHashTable) -> None:
     """Copy a table's data-loss bookkeeping to the larger table that replaces it.
 
     This is the time since which the table has lost no records, and the token stored at the last
     shutdown.
     """
-    record_shutdown(larger, *last_shutdown(table))
-    for word in (_SINCE, _SINCE_MS) if _is_intact(table) else ():
-        larger.arena.put_u64(word, table.arena.u64(word))
+    record_shutdown(larger_table, *last_shutdown(table))
+    for word in (
+        (_COMPLETE_SINCE_S_OFFSET, _COMPLETE_SINCE_MS_OFFSET) if _has_lost_no_records(table) else ()
+    ):
+        larger_table.arena.put_u64(word, table.arena.u64(word))
 
 
 def record_shutdown(table: SharedHashTable, token: int, now: int) -> None:
@@ -65,8 +72,8 @@ def record_shutdown(table: SharedHashTable, token: int, now: int) -> None:
     The token is also written to the databases. A database that has the same token at the next start
     is known to hold all of the table's records.
     """
-    table.arena.put_u64(_SHUTDOWN_TIME, now)
-    table.arena.put_u64(_SHUTDOWN_TOKEN, token)
+    table.arena.put_u64(_SHUTDOWN_TIME_OFFSET, now)
+    table.arena.put_u64(_SHUTDOWN_TOKEN_OFFSET, token)
 
 
 def last_shutdown(table: SharedHashTable) -> tuple[int, int]:
@@ -74,11 +81,11 @@ def last_shutdown(table: SharedHashTable) -> tuple[int, int]:
 
     Both are 0 if the table has been used since, or was lost.
     """
-    if not _is_intact(table):
+    if not _has_lost_no_records(table):
         return 0, 0
-    return table.arena.u64(_SHUTDOWN_TOKEN), table.arena.u64(_SHUTDOWN_TIME)
+    return table.arena.u64(_SHUTDOWN_TOKEN_OFFSET), table.arena.u64(_SHUTDOWN_TIME_OFFSET)
 
 
-def _is_intact(table: SharedHashTable) -> bool:
+def _has_lost_no_records(table: SharedHashTable) -> bool:
     loaded = table.recovery_result
     return loaded is None or ((loaded.was_clean or loaded.same_boot) and not loaded.dropped)

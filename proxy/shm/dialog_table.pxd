@@ -3,8 +3,9 @@ from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.attach cimport FileTable
 
-cdef size_t _LINE, _UNITS_SUM, _EPOCH_AT, _BLOCK_AT, _HASH_SIZE_AT
-cdef unsigned long long _FIELD
+cdef size_t _CACHE_LINE_BYTES, _STRIPE_GAUGE_SUM_OFFSET, _ID_EPOCH_OFFSET, _ID_BLOCK_COUNTER_OFFSET
+cdef size_t _OPENSIPS_HASH_SIZE_OFFSET
+cdef unsigned long long _DIALOG_COUNT_MASK
 
 
 @cython.final

@@ -6,14 +6,14 @@ from proxy.shm import layout
 from proxy.shm.attach import FileTable
 from proxy.shm.opensips_hash import opensips_dialog_id
 
-_LINE = layout.CACHE_LINE_BYTES
-_UNITS_SUM = layout.AFTER_LOCK + 8
+_CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
+_STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 # Header words of the dialog table, after those common to all tables.
-_EPOCH_AT = layout.KIND_WORDS_AT + 64
-_BLOCK_AT = layout.KIND_WORDS_AT + 68
-_HASH_SIZE_AT = layout.KIND_WORDS_AT + 72
-_FIELD = 0xFFFF
-ID_BLOCK = 4_096  # dialog IDs that a process reserves at a time
+_ID_EPOCH_OFFSET = layout.CUSTOM_HEADER_OFFSET + 64
+_ID_BLOCK_COUNTER_OFFSET = layout.CUSTOM_HEADER_OFFSET + 68
+_OPENSIPS_HASH_SIZE_OFFSET = layout.CUSTOM_HEADER_OFFSET + 72
+_DIALOG_COUNT_MASK = 0xFFFF
+DIALOG_IDS_PER_BLOCK = 4_096  # dialog IDs that a process reserves at a time
 
 
 class DialogTable(FileTable):
@@ -29,20 +29,22 @@ class DialogTable(FileTable):
         not reset. An ID can repeat only if two servers start in the same second of a clock that was
         set back, and one of them has a new file.
         """
-        epoch = max(self.arena.u32(_EPOCH_AT) + 1, now) & 0xFFFFFFFF
-        self.arena.put_u32(_EPOCH_AT, epoch)
+        epoch = max(self.arena.u32(_ID_EPOCH_OFFSET) + 1, now) & 0xFFFFFFFF
+        self.arena.put_u32(_ID_EPOCH_OFFSET, epoch)
         return epoch
 
     def id_epoch(self) -> int:
         """Return the number, chosen at startup, that keeps dialog IDs unique across restarts."""
-        return self.arena.u32(_EPOCH_AT)
+        return self.arena.u32(_ID_EPOCH_OFFSET)
 
     def reserve_id_block(self) -> int:
-        """Reserve `ID_BLOCK` dialog IDs and return the first. A crash wastes at most one block."""
+        """Reserve `DIALOG_IDS_PER_BLOCK` dialog IDs and return the first. A crash wastes at most
+        one block.
+        """
         while True:
-            block = self.arena.u32(_BLOCK_AT)
-            if self.arena.compare_swap_u32(_BLOCK_AT, block, block + 1):
-                return block * ID_BLOCK
+            block = self.arena.u32(_ID_BLOCK_COUNTER_OFFSET)
+            if self.arena.compare_swap_u32(_ID_BLOCK_COUNTER_OFFSET, block, block + 1):
+                return block * DIALOG_IDS_PER_BLOCK
 
     @property
     def hash_size(self) -> int:
@@ -51,18 +53,18 @@ class DialogTable(FileTable):
         It is 0 while dialogs are replicated to a 0.1.0 node, which understands only its own ID
         format.
         """
-        return self.arena.u32(_HASH_SIZE_AT)
+        return self.arena.u32(_OPENSIPS_HASH_SIZE_OFFSET)
 
     def set_hash_size(self, size: int) -> None:
         """Set the size of OpenSIPS' dialog hash table, for generating dialog IDs in its format.
 
         0 selects the format of sipherd 0.1.0. Called at startup and by the clusterer.
         """
-        self.arena.put_u32(_HASH_SIZE_AT, size)
+        self.arena.put_u32(_OPENSIPS_HASH_SIZE_OFFSET, size)
 
     def to_opensips_id(self, did: bytes, call_id: bytes) -> bytes:
         """Return the dialog ID `did` converted so that OpenSIPS accepts it as a `dlg_id`."""
-        size = self.arena.u32(_HASH_SIZE_AT)
+        size = self.arena.u32(_OPENSIPS_HASH_SIZE_OFFSET)
         return opensips_dialog_id(did, call_id, size) if size else did
 
     def count_early_and_active(self) -> tuple[int, int]:
@@ -72,9 +74,13 @@ class DialogTable(FileTable):
         up to 65535 of each, and is recounted after a crash.
         """
         early = active = 0
-        for line in range(self.stripes_at, self.stripes_at + (self.stripe_mask + 1) * _LINE, _LINE):
-            units = self.arena.u64(line + _UNITS_SUM)
-            early += units & _FIELD
+        for line in range(
+            self.stripes_offset,
+            self.stripes_offset + (self.stripe_mask + 1) * _CACHE_LINE_BYTES,
+            _CACHE_LINE_BYTES,
+        ):
+            units = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)
+            early += units & _DIALOG_COUNT_MASK
             active += units >> 16
         return early, active
 

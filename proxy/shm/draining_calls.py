@@ -14,17 +14,17 @@ from proxy.shm.arena import Arena
 
 KIND = b"kept"
 LAYOUT = "2^18 x u32 hash of a Call-ID, 0 free, 1 removed"
-SLOTS = 1 << 18
-MAX_ENTRIES = 3 * SLOTS // 4  # a fuller set makes failed lookups slow
+HASH_SLOT_COUNT = 1 << 18
+MAX_ENTRIES = 3 * HASH_SLOT_COUNT // 4  # a fuller set makes failed lookups slow
 
-_SLOTS_AT = layout.HEADER_BYTES
-_BYTES = 4 * SLOTS
-_MASK = SLOTS - 1
-_SHIFT = 32 - 18
+_HASH_SLOTS_OFFSET = layout.HEADER_BYTES
+_HASH_SLOTS_BYTES = 4 * HASH_SLOT_COUNT
+_SLOT_INDEX_MASK = HASH_SLOT_COUNT - 1
+_HASH_TO_SLOT_SHIFT = 32 - 18
 _MASK32 = 0xFFFFFFFF  # Cython would compile literals this large to Python ints
 _HASH_MULTIPLIER = 0x9E3779B1
-_FREE = 0
-_REMOVED = 1
+_SLOT_FREE = 0
+_SLOT_REMOVED = 1
 
 
 class DrainingCalls:
@@ -41,34 +41,36 @@ class DrainingCalls:
     @staticmethod
     def create(path: str | None = None) -> DrainingCalls:
         """Create an empty set; anonymous shared memory if `path` is None."""
-        size = _SLOTS_AT + _BYTES
+        size = _HASH_SLOTS_OFFSET + _HASH_SLOTS_BYTES
         arena = layout.allocate_shared_file(path, size)
-        layout.write_header(arena, KIND, LAYOUT, (SLOTS,))
+        layout.write_header(arena, KIND, LAYOUT, (HASH_SLOT_COUNT,))
         return DrainingCalls(arena)
 
     @staticmethod
     def open_shared(path: str) -> DrainingCalls:
-        """Open a set that another process created."""
+        """Open the file of a draining worker's Call-ID hashes, which another process created."""
         return DrainingCalls.from_arena(Arena.open_shared(path))
 
     @staticmethod
     def from_arena(arena: Arena) -> DrainingCalls:
-        """Return the set in an existing mapping, without modifying it."""
+        """Return the set of draining calls in an existing memory mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
         layout.raise_if_header_mismatch(
-            arena, header.geometry[0] != SLOTS or arena.size != _SLOTS_AT + _BYTES
+            arena,
+            header.geometry[0] != HASH_SLOT_COUNT
+            or arena.size != _HASH_SLOTS_OFFSET + _HASH_SLOTS_BYTES,
         )
         return DrainingCalls(arena)
 
     def clear(self) -> None:
         """Remove all entries. No process may be reading the set."""
-        self.arena.zero(_SLOTS_AT, _BYTES)
+        self.arena.zero(_HASH_SLOTS_OFFSET, _HASH_SLOTS_BYTES)
         self.used = 0
 
-    def contains_call(self, call: int) -> bool:
+    def contains_call(self, call_id_hash: int) -> bool:
         """Return True if the draining worker still handles the call with this hash."""
-        call = _stored_hash(call)
-        return self.arena.u32(self._find_slot(call)) == call
+        call_id_hash = _stored_hash(call_id_hash)
+        return self.arena.u32(self._find_slot(call_id_hash)) == call_id_hash
 
     def add(self, call: int) -> bool:
         """Add a Call-ID hash to the set; return False if the set is full.
@@ -90,31 +92,31 @@ class DrainingCalls:
         call = _stored_hash(call)
         at = self._find_slot(call)
         if self.arena.u32(at) == call:
-            self.arena.put_u32(at, _REMOVED)
+            self.arena.put_u32(at, _SLOT_REMOVED)
 
-    def _find_slot(self, call: int) -> int:
+    def _find_slot(self, call_id_hash: int) -> int:
         """Return the offset of a hash's slot, or of the free slot that ends the search.
 
         `MAX_ENTRIES` guarantees that a free slot exists.
         """
-        place = _first_slot(call)
-        for _ in range(SLOTS):
-            found = self.arena.u32(_SLOTS_AT + 4 * place)
-            if found in (call, _FREE):
+        place = _first_slot(call_id_hash)
+        for _ in range(HASH_SLOT_COUNT):
+            found = self.arena.u32(_HASH_SLOTS_OFFSET + 4 * place)
+            if found in (call_id_hash, _SLOT_FREE):
                 break
-            place = place + 1 & _MASK
-        return _SLOTS_AT + 4 * place
+            place = place + 1 & _SLOT_INDEX_MASK
+        return _HASH_SLOTS_OFFSET + 4 * place
 
 
-def _stored_hash(call: int) -> int:
+def _stored_hash(call_id_hash: int) -> int:
     """Map a Call-ID hash to a value other than the free and removed markers."""
-    return call if call > _REMOVED else call + 2
+    return call_id_hash if call_id_hash > _SLOT_REMOVED else call_id_hash + 2
 
 
-def _first_slot(call: int) -> int:
+def _first_slot(call_id_hash: int) -> int:
     """Return the slot at which the search for a Call-ID hash starts.
 
     The hash is scrambled first, because its low bits select the worker and are therefore the same
     for many of one worker's calls.
     """
-    return (call * _HASH_MULTIPLIER & _MASK32) >> _SHIFT
+    return (call_id_hash * _HASH_MULTIPLIER & _MASK32) >> _HASH_TO_SLOT_SHIFT

@@ -4,8 +4,8 @@ from libc.stdint cimport uint32_t, uint64_t
 from proxy.shm.table cimport SharedHashTable
 
 cdef uint64_t _NEVER
-cdef uint32_t _MAX_CHAIN
-cdef size_t _NEXT, _EXPIRES_AT
+cdef uint32_t _MAX_CHAIN_LENGTH
+cdef size_t _SLOT_NEXT_OFFSET, _SLOT_EXPIRY_OFFSET
 
 @cython.locals(bucket=Py_ssize_t, end=Py_ssize_t, first=uint64_t, expires_at=uint64_t, at=size_t,
                steps=uint32_t)

@@ -62,13 +62,14 @@ class EventFile:
             yield position, body
             position = before
 
-    def drop_oldest(self, is_old: Callable[[bytes], bool], most: int) -> None:
-        """Erase the oldest events for which the function `is_old` returns True, at most `most`.
+    def drop_oldest(self, is_old: Callable[[bytes], bool], max_events: int) -> None:
+        """Erase the oldest events for which the function `is_old` returns True, at most
+        `max_events`.
 
         Erasing stops at the first event that is not old.
         """
         ring = self.ring
-        for _ in range(most):
+        for _ in range(max_events):
             position = ring.oldest_position()
             if not position or not is_old(ring.read_body(position)):
                 return

@@ -5,8 +5,9 @@ from proxy.shm.arena cimport Arena
 from proxy.shm.mixing cimport mix64
 from proxy.shm.packed cimport zeroed_buffer, frozen_copy, put_u16, put_u32
 
-cdef size_t _BUCKETS_AT, _RING_AT, _HEAD_AT, _FLOOR_AT, _LAST_AT, _EVENT_HEADER_BYTES
-cdef uint64_t _MASK, _MASK64, _OFFSET, _PRIME
+cdef size_t _INDEX_BUCKETS_OFFSET, _RING_DATA_OFFSET, _RING_HEAD_OFFSET, _OLDEST_POSITION_OFFSET
+cdef size_t _NEWEST_POSITION_OFFSET, _EVENT_HEADER_BYTES
+cdef uint64_t _BUCKET_INDEX_MASK, _MASK64, _FNV_OFFSET_BASIS, _FNV_PRIME
 cdef int _PLUS, _AT_SIGN
 
 
@@ -21,13 +22,13 @@ cdef class EventRing:
     cpdef append(self, bytes body, unsigned int who, unsigned int other, unsigned int source,
                  unsigned int call)
     @cython.locals(floor=uint64_t)
-    cpdef discard_before(self, uint64_t least)
+    cpdef discard_before(self, uint64_t min_position)
     @cython.locals(before=uint64_t)
     cdef unsigned int _distance_to_previous(
         self, unsigned int bucket, uint64_t position
     ) except? 4294967295
     @cython.locals(field=int, bucket=size_t)
-    cdef _link(self, uint64_t position)
+    cdef _add_to_index(self, uint64_t position)
     cpdef bint has_event(self, uint64_t position) except -1
     cpdef uint64_t newest_in_bucket(self, unsigned int bucket) except? 1
     @cython.locals(at=size_t, field=int, step=uint64_t)

@@ -33,17 +33,17 @@ if not cython.compiled:
 KIND = b"events"
 LAYOUT = "head floor last | buckets | size 0 buckets*4 before*4 body"
 EVENT_HEADER_BYTES = 32
-BUCKETS = 65_536
-_BUCKETS_AT = layout.HEADER_BYTES
-_RING_AT = _BUCKETS_AT + 8 * BUCKETS
-_HEAD_AT = layout.KIND_WORDS_AT
-_FLOOR_AT = _HEAD_AT + 8
-_LAST_AT = _HEAD_AT + 16
+INDEX_BUCKET_COUNT = 65_536
+_INDEX_BUCKETS_OFFSET = layout.HEADER_BYTES
+_RING_DATA_OFFSET = _INDEX_BUCKETS_OFFSET + 8 * INDEX_BUCKET_COUNT
+_RING_HEAD_OFFSET = layout.CUSTOM_HEADER_OFFSET
+_OLDEST_POSITION_OFFSET = _RING_HEAD_OFFSET + 8
+_NEWEST_POSITION_OFFSET = _RING_HEAD_OFFSET + 16
 _EVENT_HEADER_BYTES = EVENT_HEADER_BYTES
-_MASK = BUCKETS - 1
+_BUCKET_INDEX_MASK = INDEX_BUCKET_COUNT - 1
 _MASK64 = 0xFFFFFFFFFFFFFFFF
-_OFFSET = FNV_OFFSET
-_PRIME = FNV_PRIME
+_FNV_OFFSET_BASIS = FNV_OFFSET
+_FNV_PRIME = FNV_PRIME
 _PLUS = ord("+")
 _AT_SIGN = ord("@")
 
@@ -53,14 +53,14 @@ class EventRing:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.size = (arena.size - _RING_AT) & ~7
+        self.size = (arena.size - _RING_DATA_OFFSET) & ~7
 
     @staticmethod
     def create(path: str | None, size: int) -> EventRing:
         """Create an empty ring in a file of `size` bytes."""
         ring = EventRing(layout.allocate_shared_file(path, size))
-        ring.arena.put_u64(_HEAD_AT, ring.size)  # position 0 is reserved to mean "none"
-        ring.arena.put_u64(_FLOOR_AT, ring.size)
+        ring.arena.put_u64(_RING_HEAD_OFFSET, ring.size)  # position 0 is reserved to mean "none"
+        ring.arena.put_u64(_OLDEST_POSITION_OFFSET, ring.size)
         layout.write_header(ring.arena, KIND, LAYOUT, ())
         return ring
 
@@ -72,20 +72,21 @@ class EventRing:
 
     def relink_last_event(self) -> None:
         """Index the last event again, in case its writer died before indexing it."""
-        last = self.arena.u64(_LAST_AT)
+        last = self.arena.u64(_NEWEST_POSITION_OFFSET)
         if self.has_event(last):
-            self._link(last)
+            self._add_to_index(last)
 
     # -- writing ----------------------------------------------------------------------------------
 
     def append(self, body: bytes, who: int, other: int, source: int, call: int) -> None:
         """Append an event to the ring, overwriting the oldest events if space is needed.
 
-        `who`, `other`, `source` and `call` are the index buckets of the user, the other party, the
-        source address and the Call-ID, by which the event can be found.
+        The event is added to four hash index buckets, so that it can be found later: `who` is the
+        bucket of its user, `other` of the other party, `source` of the source address and `call` of
+        the Call-ID.
         """
         arena = self.arena
-        head = arena.u64(_HEAD_AT)
+        head = arena.u64(_RING_HEAD_OFFSET)
         size = (_EVENT_HEADER_BYTES + len(body) + 7) & ~7
         left = self.size - head % self.size
         position = head + left if left < size else head
@@ -104,35 +105,37 @@ class EventRing:
         put_u32(p, 24, self._distance_to_previous(source, position))
         put_u32(p, 28, self._distance_to_previous(call, position))
         arena.put(self.file_offset(position), frozen_copy(made) + body)
-        arena.put_u64(_LAST_AT, position)
-        arena.put_u64(_HEAD_AT, position + size)  # commit point
-        self._link(position)
+        arena.put_u64(_NEWEST_POSITION_OFFSET, position)
+        arena.put_u64(_RING_HEAD_OFFSET, position + size)  # commit point
+        self._add_to_index(position)
 
-    def discard_before(self, least: int) -> None:
-        """Discard the oldest events, namely all that start before the ring position `least`."""
-        floor = self.arena.u64(_FLOOR_AT)
-        while floor < least:
+    def discard_before(self, min_position: int) -> None:
+        """Discard all events that start before the ring position `min_position`."""
+        floor = self.arena.u64(_OLDEST_POSITION_OFFSET)
+        while floor < min_position:
             floor += self.event_size(floor)
-        self.arena.put_u64(_FLOOR_AT, floor)
+        self.arena.put_u64(_OLDEST_POSITION_OFFSET, floor)
 
     def _distance_to_previous(self, bucket: int, position: int) -> int:
         before = self.newest_in_bucket(bucket)
         return (position - before) // 8 if self.has_event(before) else 0
 
-    def _link(self, position: int) -> None:
+    def _add_to_index(self, position: int) -> None:
         for field in range(4):
             bucket = self.arena.u16(self.file_offset(position) + 8 + 2 * field)
-            self.arena.put_u64(_BUCKETS_AT + 8 * bucket, position)
+            self.arena.put_u64(_INDEX_BUCKETS_OFFSET + 8 * bucket, position)
 
     # -- reading ----------------------------------------------------------------------------------
 
     def has_event(self, position: int) -> bool:
         """Return True if the event at `position` is committed and not yet overwritten."""
-        return self.arena.u64(_FLOOR_AT) <= position < self.arena.u64(_HEAD_AT)
+        return (
+            self.arena.u64(_OLDEST_POSITION_OFFSET) <= position < self.arena.u64(_RING_HEAD_OFFSET)
+        )
 
     def newest_in_bucket(self, bucket: int) -> int:
         """Return the position of a bucket's newest event, which may have been overwritten."""
-        return self.arena.u64(_BUCKETS_AT + 8 * bucket)
+        return self.arena.u64(_INDEX_BUCKETS_OFFSET + 8 * bucket)
 
     def previous_in_bucket(self, position: int, bucket: int) -> int:
         """Return the position of the next older event in the same index bucket; 0 if none.
@@ -160,7 +163,7 @@ class EventRing:
 
     def oldest_position(self) -> int:
         """Return the position of the oldest event, or 0 if the ring is empty."""
-        return self._skip_padding(self.arena.u64(_FLOOR_AT))
+        return self._skip_padding(self.arena.u64(_OLDEST_POSITION_OFFSET))
 
     def next_position(self, position: int) -> int:
         """Return the position of the event after `position`, or 0 if there is none."""
@@ -179,7 +182,7 @@ class EventRing:
 
     def file_offset(self, position: int) -> int:
         """Convert a ring position to a file offset."""
-        return _RING_AT + position % self.size
+        return _RING_DATA_OFFSET + position % self.size
 
 
 def bucket_for_name(name: bytes) -> int:
@@ -192,14 +195,14 @@ def bucket_for_name_slice(p: bytes, at: int, end: int) -> int:
 
     Letter case, the domain and a leading "+" are ignored, as in `normalize_search_name`.
     """
-    value = _OFFSET
+    value = _FNV_OFFSET_BASIS
     if at < end and p[at] == _PLUS:
         at += 1
     while at < end and p[at] != _AT_SIGN:
         byte = p[at] | 32 if 65 <= p[at] <= 90 else p[at]
-        value = (value ^ byte) * _PRIME & _MASK64
+        value = (value ^ byte) * _FNV_PRIME & _MASK64
         at += 1
-    return mix64(value) & _MASK
+    return mix64(value) & _BUCKET_INDEX_MASK
 
 
 def normalize_search_name(name: bytes) -> bytes:

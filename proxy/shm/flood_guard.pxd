@@ -4,19 +4,20 @@ from libc.stdint cimport uint64_t
 from proxy.shm.process_table cimport Counters
 from proxy.shm.sources cimport FloodSourceTable
 
-cdef int _OVER, _BANNED, _DISPLACED, INSPECTIONS_PER_MS, EXEMPTIONS_PER_SECOND
+cdef int _OVER_LIMIT, _BANNED, _EVICTED_OTHER_SOURCE, EMERGENCY_CHECKS_PER_MS
+cdef int EMERGENCY_EXEMPTIONS_PER_S
 
 
 @cython.final
 cdef class FloodGuard:
     cdef readonly FloodSourceTable sources
     cdef readonly Counters counters
-    cdef readonly int dropped_column
-    cdef readonly int evicted_column
+    cdef readonly int dropped_counter_id
+    cdef readonly int evicted_counter_id
     cdef readonly object on_limit_exceeded
     cdef readonly object is_emergency
-    cdef uint64_t inspected_ms, exempted_s
-    cdef int inspected_count, exempted_count
+    cdef uint64_t emergency_check_ms, emergency_exemption_s
+    cdef int emergency_check_count, emergency_exemption_count
     cdef public uint64_t now_ms
 
     @cython.locals(answer=int)

@@ -8,18 +8,18 @@ from proxy.shm import sources as answers
 from proxy.shm.process_table import Counters
 from proxy.shm.sources import FloodSourceTable
 
-_OVER = answers.OVER_LIMIT
+_OVER_LIMIT = answers.OVER_LIMIT
 _BANNED = answers.BANNED
-_DISPLACED = answers.EVICTED_OTHER
-INSPECTIONS_PER_MS = 4
-EXEMPTIONS_PER_SECOND = 50  # per worker: enough for a few calls, but not for a flood
+_EVICTED_OTHER_SOURCE = answers.EVICTED_OTHER
+EMERGENCY_CHECKS_PER_MS = 4
+EMERGENCY_EXEMPTIONS_PER_S = 50  # per worker: enough for a few calls, but not for a flood
 
 
 class FloodGuard:
     """A worker's filter that drops datagrams from source addresses banned for flooding.
 
     It counts datagrams in the shared source table. The worker sets `now_ms` in every loop
-    iteration. `dropped_column` and `evicted_column` are the statistics counters for dropped
+    iteration. `dropped_counter_id` and `evicted_counter_id` are the statistics counters for dropped
     datagrams and evicted sources.
 
     `on_limit_exceeded(source, now_ms)` is called when a source exceeds the limit, and may ban it.
@@ -38,13 +38,13 @@ class FloodGuard:
     ) -> None:
         self.sources = sources
         self.counters = counters
-        self.dropped_column = dropped_column
-        self.evicted_column = evicted_column
+        self.dropped_counter_id = dropped_column
+        self.evicted_counter_id = evicted_column
         self.on_limit_exceeded = on_limit_exceeded
         self.is_emergency = is_emergency
-        self.inspected_ms = self.exempted_s = 0
+        self.emergency_check_ms = self.emergency_exemption_s = 0
         # counts for that millisecond and that second
-        self.inspected_count = self.exempted_count = 0
+        self.emergency_check_count = self.emergency_exemption_count = 0
         self.now_ms = 0
 
     def should_drop(self, source: int) -> bool:
@@ -52,9 +52,9 @@ class FloodGuard:
         answer = self.sources.count_datagram(source, self.now_ms)
         if answer == 0:
             return False
-        if answer & _DISPLACED:
-            self.counters.add(self.evicted_column, 1)
-        if answer & _OVER:
+        if answer & _EVICTED_OTHER_SOURCE:
+            self.counters.add(self.evicted_counter_id, 1)
+        if answer & _OVER_LIMIT:
             self.on_limit_exceeded(source, self.now_ms)
         return answer & _BANNED != 0
 
@@ -66,23 +66,23 @@ class FloodGuard:
         """
         if self.is_emergency is None:
             return False
-        if self.inspected_ms != self.now_ms:
-            self.inspected_ms = self.now_ms
-            self.inspected_count = 0
-        self.inspected_count += 1
-        return self.inspected_count <= INSPECTIONS_PER_MS
+        if self.emergency_check_ms != self.now_ms:
+            self.emergency_check_ms = self.now_ms
+            self.emergency_check_count = 0
+        self.emergency_check_count += 1
+        return self.emergency_check_count <= EMERGENCY_CHECKS_PER_MS
 
     def is_emergency_exempt(self, datagram: bytes) -> bool:
         """Return True if a banned source's datagram is an emergency call that may pass."""
         if self.is_emergency is None or not self.is_emergency(datagram):
             return False
         second = self.now_ms // 1000
-        if self.exempted_s != second:
-            self.exempted_s = second
-            self.exempted_count = 0
-        self.exempted_count += 1
-        return self.exempted_count <= EXEMPTIONS_PER_SECOND
+        if self.emergency_exemption_s != second:
+            self.emergency_exemption_s = second
+            self.emergency_exemption_count = 0
+        self.emergency_exemption_count += 1
+        return self.emergency_exemption_count <= EMERGENCY_EXEMPTIONS_PER_S
 
     def count_drop(self) -> None:
         """Count a dropped datagram."""
-        self.counters.add(self.dropped_column, 1)
+        self.counters.add(self.dropped_counter_id, 1)

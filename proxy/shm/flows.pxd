@@ -3,11 +3,13 @@ from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
 
-cdef size_t _SERIAL_AT, _STATE_AT, _TOP_AT, _SLOTS_AT, _SLOT
-cdef size_t _BOUND, _OPENED, _LISTENER, _TRANSPORT, _LENGTH, _SOCKADDR
-cdef uint64_t _MASK32, _MASK
-cdef uint32_t _NO_PROCESS
-cdef uint64_t SLOTS
+cdef size_t _LAST_SERIAL_OFFSET, _PROCESS_STATE_OFFSET, _SLOT_HIGH_WATER_OFFSET, _FLOW_SLOTS_OFFSET
+cdef size_t _FLOW_SLOT_BYTES
+cdef size_t _REGISTERED_SERIAL_OFFSET, _OPEN_TIME_OFFSET, _LISTENER_OFFSET, _TRANSPORT_OFFSET
+cdef size_t _SOCKADDR_LENGTH_OFFSET, _SOCKADDR_OFFSET
+cdef uint64_t _MASK32, _SLOT_INDEX_MASK
+cdef uint32_t _PROCESS_STOPPED
+cdef uint64_t MAX_FLOWS_PER_PROCESS
 
 
 @cython.final
@@ -18,7 +20,7 @@ cdef class FlowTable:
     @cython.locals(slot=uint64_t)
     cpdef bint is_open(self, uint64_t number) except *
     cpdef mark_registered(self, uint64_t number)
-    cpdef bint has_registration(self, uint64_t number) except *
+    cpdef bint has_registration(self, uint64_t flow_id) except *
 
 
 @cython.final

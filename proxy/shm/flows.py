@@ -17,25 +17,25 @@ LAYOUT: Final = (
     "u32 serial state top | slots of 64: u32 serial bound opened, u16 listener, u8 transport ours, "
     "u16 length, sockaddr"
 )
-SLOTS: Final = 1 << 17  # per process
-NO_PROCESS: Final = 0  # process state: not running
+MAX_FLOWS_PER_PROCESS: Final = 1 << 17  # per process
+PROCESS_STOPPED: Final = 0  # process state: not running
 OPEN: Final = 1
 
-_SERIAL_AT = layout.HEADER_BYTES
-_STATE_AT = layout.HEADER_BYTES + 4
-_TOP_AT = layout.HEADER_BYTES + 8
-_SLOTS_AT = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
-_SLOT = layout.CACHE_LINE_BYTES
-_BOUND = 4
-_OPENED = 8
-_LISTENER = 12
-_TRANSPORT = 14
-_LENGTH = 16
-_SOCKADDR = 20
-_HALF_CLOSED = 60  # copy of the serial while half-closed: only responses are sent
+_LAST_SERIAL_OFFSET = layout.HEADER_BYTES
+_PROCESS_STATE_OFFSET = layout.HEADER_BYTES + 4
+_SLOT_HIGH_WATER_OFFSET = layout.HEADER_BYTES + 8
+_FLOW_SLOTS_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
+_FLOW_SLOT_BYTES = layout.CACHE_LINE_BYTES
+_REGISTERED_SERIAL_OFFSET = 4
+_OPEN_TIME_OFFSET = 8
+_LISTENER_OFFSET = 12
+_TRANSPORT_OFFSET = 14
+_SOCKADDR_LENGTH_OFFSET = 16
+_SOCKADDR_OFFSET = 20
+_HALF_CLOSED_SERIAL_OFFSET = 60  # copy of the serial while half-closed: only responses are sent
 _MASK32 = 0xFFFFFFFF
-_NO_PROCESS = NO_PROCESS
-_MASK = 0xFFFFFF
+_PROCESS_STOPPED = PROCESS_STOPPED
+_SLOT_INDEX_MASK = 0xFFFFFF
 
 
 class Flow(NamedTuple):
@@ -67,9 +67,9 @@ class FlowTable:
         `place` is the index of the streams process that owns it. `serial` is the arbitrary start
         value of the serial numbers in its flow IDs.
         """
-        arena = Arena.anonymous(_SLOTS_AT + SLOTS * _SLOT)
-        layout.write_header(arena, KIND, LAYOUT, (SLOTS, place))
-        arena.put_u32(_SERIAL_AT, serial & _MASK32)
+        arena = Arena.anonymous(_FLOW_SLOTS_OFFSET + MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES)
+        layout.write_header(arena, KIND, LAYOUT, (MAX_FLOWS_PER_PROCESS, place))
+        arena.put_u32(_LAST_SERIAL_OFFSET, serial & _MASK32)
         return FlowTable(arena, place)
 
     @staticmethod
@@ -77,7 +77,9 @@ class FlowTable:
         """Return the flow table in an existing mapping, without modifying it."""
         slots, place = layout.read_header(arena, KIND, LAYOUT).geometry[:2]
         layout.raise_if_header_mismatch(
-            arena, slots != SLOTS or arena.size != _SLOTS_AT + SLOTS * _SLOT
+            arena,
+            slots != MAX_FLOWS_PER_PROCESS
+            or arena.size != _FLOW_SLOTS_OFFSET + MAX_FLOWS_PER_PROCESS * _FLOW_SLOT_BYTES,
         )
         return FlowTable(arena, place)
 
@@ -85,60 +87,68 @@ class FlowTable:
 
     def reset(self) -> None:
         """Empty the connection table for a newly started streams process and mark it as running."""
-        self.set_process_state(NO_PROCESS)
-        self.arena.zero(_SLOTS_AT, self.arena.u32(_TOP_AT) * _SLOT)
-        self.arena.put_u32(_TOP_AT, 0)
+        self.set_process_state(PROCESS_STOPPED)
+        self.arena.zero(
+            _FLOW_SLOTS_OFFSET, self.arena.u32(_SLOT_HIGH_WATER_OFFSET) * _FLOW_SLOT_BYTES
+        )
+        self.arena.put_u32(_SLOT_HIGH_WATER_OFFSET, 0)
         self.set_process_state(OPEN)
 
     def set_process_state(self, state: int) -> None:
         """Set the state of the streams process that owns this table.
 
-        In state `OPEN` it accepts connections. `NO_PROCESS` marks all its connections as closed.
+        In state `OPEN` it accepts connections. `PROCESS_STOPPED` marks all its connections as
+        closed.
         """
-        self.arena.put_u32(_STATE_AT, state)
+        self.arena.put_u32(_PROCESS_STATE_OFFSET, state)
 
     def add_connection(
         self, slot: int, listener: int, transport: int, is_ours: bool, now: int, sockaddr: bytes
     ) -> int:
         """Store a new connection in `slot` and return its flow ID."""
         arena, at = self.arena, _slot_offset(slot)
-        serial = (arena.u32(_SERIAL_AT) + 1) & _MASK32 or 1
-        arena.put_u32(_SERIAL_AT, serial)
-        arena.put_u32(at + _OPENED, now)
-        arena.put_u16(at + _LISTENER, listener)
-        arena.put_u16(at + _TRANSPORT, transport | is_ours << 8)
+        serial = (arena.u32(_LAST_SERIAL_OFFSET) + 1) & _MASK32 or 1
+        arena.put_u32(_LAST_SERIAL_OFFSET, serial)
+        arena.put_u32(at + _OPEN_TIME_OFFSET, now)
+        arena.put_u16(at + _LISTENER_OFFSET, listener)
+        arena.put_u16(at + _TRANSPORT_OFFSET, transport | is_ours << 8)
         self.set_peer_address(slot, sockaddr)
-        if slot >= arena.u32(_TOP_AT):
-            arena.put_u32(_TOP_AT, slot + 1)
+        if slot >= arena.u32(_SLOT_HIGH_WATER_OFFSET):
+            arena.put_u32(_SLOT_HIGH_WATER_OFFSET, slot + 1)
         arena.put_u32(at, serial)
         return self.process_index << 56 | slot << 32 | serial
 
     def set_peer_address(self, slot: int, sockaddr: bytes) -> None:
         """Store the peer address of the connection in `slot`."""
-        self.arena.put_u16(_slot_offset(slot) + _LENGTH, len(sockaddr))
-        self.arena.put(_slot_offset(slot) + _SOCKADDR, sockaddr)
+        self.arena.put_u16(_slot_offset(slot) + _SOCKADDR_LENGTH_OFFSET, len(sockaddr))
+        self.arena.put(_slot_offset(slot) + _SOCKADDR_OFFSET, sockaddr)
 
     def mark_half_closed(self, slot: int) -> None:
         """Mark a connection as half-closed by the peer, so that only responses are sent on it."""
-        self.arena.put_u32(_slot_offset(slot) + _HALF_CLOSED, self.arena.u32(_slot_offset(slot)))
+        self.arena.put_u32(
+            _slot_offset(slot) + _HALF_CLOSED_SERIAL_OFFSET, self.arena.u32(_slot_offset(slot))
+        )
         self.arena.put_u32(_slot_offset(slot), 0)
 
     def mark_connection_closed(self, slot: int) -> None:
         """Mark the connection in `slot` as closed."""
         self.arena.put_u32(_slot_offset(slot), 0)
-        self.arena.put_u32(_slot_offset(slot) + _HALF_CLOSED, 0)
+        self.arena.put_u32(_slot_offset(slot) + _HALF_CLOSED_SERIAL_OFFSET, 0)
 
     # -- used by any process -------------------------------------------------------------------
 
     @property
     def state(self) -> int:
-        """The state of the streams process: OPEN or `NO_PROCESS`."""
-        return self.arena.u32(_STATE_AT)
+        """The state of the streams process that owns this table: `OPEN` or `PROCESS_STOPPED`."""
+        return self.arena.u32(_PROCESS_STATE_OFFSET)
 
     def is_open(self, number: int) -> bool:
         """Return True if the connection with this flow ID is open."""
-        slot = number >> 32 & _MASK
-        if slot >= SLOTS or self.arena.u32(_STATE_AT) == _NO_PROCESS:
+        slot = number >> 32 & _SLOT_INDEX_MASK
+        if (
+            slot >= MAX_FLOWS_PER_PROCESS
+            or self.arena.u32(_PROCESS_STATE_OFFSET) == _PROCESS_STOPPED
+        ):
             return False
         return 0 < self.arena.u32(_slot_offset(slot)) == number & _MASK32
 
@@ -146,38 +156,51 @@ class FlowTable:
         """Return True if responses can still be sent on this flow (open or half-closed)."""
         if self.is_open(number):
             return True
-        slot = number >> 32 & _MASK
-        if slot >= SLOTS or self.state == NO_PROCESS:
+        slot = number >> 32 & _SLOT_INDEX_MASK
+        if slot >= MAX_FLOWS_PER_PROCESS or self.state == PROCESS_STOPPED:
             return False
-        return 0 < self.arena.u32(_slot_offset(slot) + _HALF_CLOSED) == number & _MASK32
+        return (
+            0 < self.arena.u32(_slot_offset(slot) + _HALF_CLOSED_SERIAL_OFFSET) == number & _MASK32
+        )
 
     def mark_registered(self, number: int) -> None:
         """Record that a contact has registered over this open flow."""
-        self.arena.put_u32(_slot_offset(number >> 32 & _MASK) + _BOUND, number & _MASK32)
+        self.arena.put_u32(
+            _slot_offset(number >> 32 & _SLOT_INDEX_MASK) + _REGISTERED_SERIAL_OFFSET,
+            number & _MASK32,
+        )
 
-    def has_registration(self, number: int) -> bool:
+    def has_registration(self, flow_id: int) -> bool:
         """Return True if a contact has registered over this flow."""
-        return self.arena.u32(_slot_offset(number >> 32 & _MASK) + _BOUND) == number & _MASK32
+        return (
+            self.arena.u32(
+                _slot_offset(flow_id >> 32 & _SLOT_INDEX_MASK) + _REGISTERED_SERIAL_OFFSET
+            )
+            == flow_id & _MASK32
+        )
 
     def list_open_flows(self) -> list[Flow]:
         """Return all open connections. One that changes during the call may be inconsistent."""
-        top = self.arena.u32(_TOP_AT) if self.state != NO_PROCESS else 0
-        return [found for slot in range(top) if (found := self._flow(slot)) is not None]
+        top = self.arena.u32(_SLOT_HIGH_WATER_OFFSET) if self.state != PROCESS_STOPPED else 0
+        return [found for slot in range(top) if (found := self._read_flow(slot)) is not None]
 
-    def _flow(self, slot: int) -> Flow | None:
+    def _read_flow(self, slot: int) -> Flow | None:
         arena, at = self.arena, _slot_offset(slot)
         serial = arena.u32(at)
         if not serial:
             return None
-        kind = arena.u16(at + _TRANSPORT)
+        kind = arena.u16(at + _TRANSPORT_OFFSET)
         return Flow(
             self.process_index << 56 | slot << 32 | serial,
-            arena.u32(at + _OPENED),
-            arena.u32(at + _BOUND) == serial,
-            arena.u16(at + _LISTENER),
+            arena.u32(at + _OPEN_TIME_OFFSET),
+            arena.u32(at + _REGISTERED_SERIAL_OFFSET) == serial,
+            arena.u16(at + _LISTENER_OFFSET),
             kind & 255,
             bool(kind >> 8),
-            arena.copy(at + _SOCKADDR, min(arena.u16(at + _LENGTH), _SLOT - _SOCKADDR)),
+            arena.copy(
+                at + _SOCKADDR_OFFSET,
+                min(arena.u16(at + _SOCKADDR_LENGTH_OFFSET), _FLOW_SLOT_BYTES - _SOCKADDR_OFFSET),
+            ),
         )
 
 
@@ -208,4 +231,4 @@ class FlowTables:
 
 
 def _slot_offset(slot: int) -> int:
-    return _SLOTS_AT + slot * _SLOT
+    return _FLOW_SLOTS_OFFSET + slot * _FLOW_SLOT_BYTES

@@ -5,12 +5,14 @@ from proxy.shm.arena cimport Arena
 from proxy.shm.mixing cimport fnv1a, mix64
 
 cdef uint64_t _MASK32
-cdef size_t _GENERATION, _LOADS
-cdef size_t _LOCK, _ROWS, _ROW, _LENGTH, _HASH, _USED_AT, _NAME, _REASON, _COUNTS, _CODES
-cdef size_t _CODE_CELLS
-cdef int _CODE_BIT, _TRIES
-cdef size_t _DISABLED, _DOWN, _PAUSED_UNTIL, _RETRY_AT
-cdef size_t _OTHER_CODES
+cdef size_t _SNAPSHOT_GENERATION_OFFSET, _DB_LOAD_ATTEMPTS_OFFSET
+cdef size_t _LOCK_OFFSET, _ROWS_OFFSET, _ROW_BYTES, _NAME_LENGTH_OFFSET, _NAME_HASH_OFFSET
+cdef size_t _LAST_USE_TIME_OFFSET, _NAME_OFFSET, _DOWN_REASON_OFFSET, _COUNTERS_OFFSET
+cdef size_t _STATUS_COUNTERS_OFFSET
+cdef size_t _MAX_STATUS_COUNTERS
+cdef int _STATUS_CODE_SHIFT, _MAX_LOCK_ATTEMPTS
+cdef size_t _IS_DISABLED_OFFSET, _IS_DOWN_OFFSET, _PAUSED_UNTIL_OFFSET, _RETRY_TIME_OFFSET
+cdef size_t _OTHER_STATUS_FAILURES
 cdef Py_ssize_t _NAME_BYTES, _REASON_BYTES
 
 
@@ -41,11 +43,12 @@ cdef class GatewayTable:
     cpdef bint is_gateway_available(self, uint32_t row, uint64_t wall_ms) except -1
     cpdef bytes down_reason(self, uint32_t row)
     cpdef int set_down_reason(self, uint32_t row, bytes reason) except -1
-    cpdef int increment_counter(self, uint32_t row, size_t count, int64_t n=*) except -1
-    cpdef uint64_t read_counter(self, uint32_t row, size_t count) except? 18446744073709551615
+    cpdef int increment_counter(self, uint32_t row, size_t counter_index, int64_t n=*) except -1
+    cpdef uint64_t read_counter(self, uint32_t row,
+        size_t counter_index) except? 18446744073709551615
     @cython.locals(start=size_t, at=size_t, word=uint64_t)
     cpdef int count_failure(self, uint32_t row, uint64_t code) except -1
     cdef size_t _row_offset(self, uint32_t row) except 0
 
 
-cdef uint32_t _hash_of(bytes name) except 0
+cdef uint32_t _hash_gateway_name(bytes name) except 0

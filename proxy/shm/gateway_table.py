@@ -19,24 +19,28 @@ LAYOUT = (
     "28 x u64 code at bit 48, count; registration cseq u32, sent until u64"
 )
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_GENERATION = layout.KIND_WORDS_AT  # generation of the current gateway snapshot file
-_LOADS = layout.KIND_WORDS_AT + 8  # database load attempts, successful or not
-_READING = layout.KIND_WORDS_AT + 16  # 1 while a database load is in progress
-_LOCK = layout.HEADER_BYTES
-_TRIES = 50
-_ROWS = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
-_ROW = 512
+_SNAPSHOT_GENERATION_OFFSET = (
+    layout.CUSTOM_HEADER_OFFSET
+)  # generation of the current gateway snapshot file
+_DB_LOAD_ATTEMPTS_OFFSET = (
+    layout.CUSTOM_HEADER_OFFSET + 8
+)  # database load attempts, successful or not
+_IS_LOADING_OFFSET = layout.CUSTOM_HEADER_OFFSET + 16  # 1 while a database load is in progress
+_LOCK_OFFSET = layout.HEADER_BYTES
+_MAX_LOCK_ATTEMPTS = 50
+_ROWS_OFFSET = layout.HEADER_BYTES + layout.CACHE_LINE_BYTES
+_ROW_BYTES = 512
 _NAME_BYTES = bounds.GATEWAY_NAME_BYTES
 _REASON_BYTES = 48
-_LENGTH = 0
-_HASH = 4
-_USED_AT = 8
-_NAME = 80
-_REASON = 144
-_COUNTS = 192
-_CODES = 256
-_CODE_CELLS = 28
-_CODE_BIT = 48
+_NAME_LENGTH_OFFSET = 0
+_NAME_HASH_OFFSET = 4
+_LAST_USE_TIME_OFFSET = 8
+_NAME_OFFSET = 80
+_DOWN_REASON_OFFSET = 144
+_COUNTERS_OFFSET = 192
+_STATUS_COUNTERS_OFFSET = 256
+_MAX_STATUS_COUNTERS = 28
+_STATUS_CODE_SHIFT = 48
 
 # Field offsets within a row. 32-bit fields:
 DISABLED = 12  # 1: disabled by the operator
@@ -64,11 +68,16 @@ POST_DIAL_DELAY_MS = 3  # total post-dial delay of those calls
 OVER_CALL_LIMIT = 4  # calls not sent because of the concurrent call limit
 OVER_CPS_LIMIT = 5  # calls not sent because of the CPS limit
 RESPONSE_TIMEOUTS = 6  # attempts without any response
-OTHER_CODES = 7  # failures whose status code got no counter cell
+OTHER_STATUS_FAILURES = 7  # failures whose status code got no counter cell
 
 # C-level copies for the compiled module; these are not visible to other modules.
-_DISABLED, _DOWN, _PAUSED_UNTIL, _RETRY_AT = DISABLED, DOWN, PAUSED_UNTIL, RETRY_AT
-_OTHER_CODES = OTHER_CODES
+_IS_DISABLED_OFFSET, _IS_DOWN_OFFSET, _PAUSED_UNTIL_OFFSET, _RETRY_TIME_OFFSET = (
+    DISABLED,
+    DOWN,
+    PAUSED_UNTIL,
+    RETRY_AT,
+)
+_OTHER_STATUS_FAILURES = OTHER_STATUS_FAILURES
 
 
 class GatewayTable:
@@ -81,9 +90,9 @@ class GatewayTable:
     @staticmethod
     def create(path: str | None, rows: int) -> GatewayTable:
         """Create an empty table; anonymous shared memory if `path` is None."""
-        size = _ROWS + rows * _ROW
+        size = _ROWS_OFFSET + rows * _ROW_BYTES
         arena = layout.allocate_shared_file(path, size)
-        arena.init_lock(_LOCK)
+        arena.init_lock(_LOCK_OFFSET)
         layout.write_header(arena, KIND, LAYOUT, (rows,))
         return GatewayTable(arena, rows)
 
@@ -91,54 +100,57 @@ class GatewayTable:
     def from_arena(arena: Arena) -> GatewayTable:
         """Return the gateway table in an existing mapping, without modifying it."""
         rows = layout.read_header(arena, KIND, LAYOUT).geometry[0]
-        layout.raise_if_header_mismatch(arena, _ROWS + rows * _ROW != arena.size)
+        layout.raise_if_header_mismatch(arena, _ROWS_OFFSET + rows * _ROW_BYTES != arena.size)
         return GatewayTable(arena, rows)
 
     @property
     def snapshot_generation(self) -> int:
-        """The version of the current file of gateways loaded from the database; 0 if none."""
-        return self.arena.u64(_GENERATION)
+        """The version number of the file that holds the gateways last loaded from the database.
+
+        It is 0 if there is no such file.
+        """
+        return self.arena.u64(_SNAPSHOT_GENERATION_OFFSET)
 
     @property
     def db_load_attempts(self) -> int:
         """The number of attempts to load the gateway tables from the database."""
-        return self.arena.u64(_LOADS)
+        return self.arena.u64(_DB_LOAD_ATTEMPTS_OFFSET)
 
     def publish_generation(self, generation: int) -> None:
         """Tell all processes which file holds the gateways most recently loaded from the database.
 
         `generation` is the version number of that file.
         """
-        self.arena.put_u64(_GENERATION, generation)
+        self.arena.put_u64(_SNAPSHOT_GENERATION_OFFSET, generation)
 
     def count_db_load_attempt(self) -> None:
         """Count an attempt to load the gateway tables, whether or not it succeeded."""
-        self.arena.put_u64(_LOADS, self.db_load_attempts + 1)
+        self.arena.put_u64(_DB_LOAD_ATTEMPTS_OFFSET, self.db_load_attempts + 1)
 
     @property
     def is_loading_from_db(self) -> bool:
         """True while a database load is running, whose result may predate recent changes."""
-        return self.arena.u64(_READING) != 0
+        return self.arena.u64(_IS_LOADING_OFFSET) != 0
 
-    def set_loading_from_db(self, begins: bool) -> None:
+    def set_loading_from_db(self, is_loading: bool) -> None:
         """Record that a load of the gateway tables has started (True) or ended (False)."""
-        self.arena.put_u64(_READING, int(begins))
+        self.arena.put_u64(_IS_LOADING_OFFSET, int(is_loading))
 
     # -- rows ---------------------------------------------------------------------------------
 
     def find_row(self, name: bytes) -> int:
         """Return the row of the named gateway, or -1 if it has none."""
-        hash32 = _hash_of(name)
+        hash32 = _hash_gateway_name(name)
         length = len(name)
         for step in range(self.rows):
             row = (hash32 + step) % self.rows
-            at = _ROWS + row * _ROW
-            if self.arena.u32(at + _HASH) == 0:
+            at = _ROWS_OFFSET + row * _ROW_BYTES
+            if self.arena.u32(at + _NAME_HASH_OFFSET) == 0:
                 return -1
             if (
-                self.arena.u32(at + _HASH) == hash32
-                and self.arena.u32(at + _LENGTH) == length
-                and self.arena.equals(at + _NAME, name)
+                self.arena.u32(at + _NAME_HASH_OFFSET) == hash32
+                and self.arena.u32(at + _NAME_LENGTH_OFFSET) == length
+                and self.arena.equals(at + _NAME_OFFSET, name)
             ):
                 return row
         return -1
@@ -158,8 +170,8 @@ class GatewayTable:
                 if row < 0:
                     row = self._allocate_row(name, now_s)
             finally:
-                self.arena.unlock(_LOCK)
-        self.arena.put_u32(_ROWS + row * _ROW + _USED_AT, now_s & _MASK32)
+                self.arena.unlock(_LOCK_OFFSET)
+        self.arena.put_u32(_ROWS_OFFSET + row * _ROW_BYTES + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
         return row
 
     def _lock_with_retries(self) -> int:
@@ -168,11 +180,11 @@ class GatewayTable:
         On a busy machine the process holding the lock may be descheduled. Giving up is not an
         option, because a process cannot start without the rows of its gateways.
         """
-        for left in range(_TRIES, 0, -1):
+        for left in range(_MAX_LOCK_ATTEMPTS, 0, -1):
             try:
-                if self.arena.lock(_LOCK):
+                if self.arena.lock(_LOCK_OFFSET):
                     # no repair needed: an incomplete row has length 0
-                    self.arena.mark_consistent(_LOCK)
+                    self.arena.mark_consistent(_LOCK_OFFSET)
                 return 0
             except LockTimeout:
                 if left == 1:
@@ -180,35 +192,38 @@ class GatewayTable:
         return 0
 
     def _allocate_row(self, name: bytes, now_s: int) -> int:
-        hash32 = _hash_of(name)
+        hash32 = _hash_gateway_name(name)
         oldest = -1
         since = now_s
         for step in range(self.rows):
             row = (hash32 + step) % self.rows
-            at = _ROWS + row * _ROW
-            if self.arena.u32(at + _HASH) == 0 or self.arena.u32(at + _LENGTH) == 0:
+            at = _ROWS_OFFSET + row * _ROW_BYTES
+            if (
+                self.arena.u32(at + _NAME_HASH_OFFSET) == 0
+                or self.arena.u32(at + _NAME_LENGTH_OFFSET) == 0
+            ):
                 oldest = row
                 break
-            used_at = self.arena.u32(at + _USED_AT)
+            used_at = self.arena.u32(at + _LAST_USE_TIME_OFFSET)
             if used_at < since:
                 since = used_at
                 oldest = row
         if oldest < 0:
             raise TableFull(f"{self.arena.path} has room for {self.rows} gateways")
-        at = _ROWS + oldest * _ROW
-        self.arena.put_u32(at + _LENGTH, 0)
-        self.arena.put_u32(at + _HASH, hash32)
-        self.arena.zero(at + _USED_AT, _ROW - _USED_AT)
+        at = _ROWS_OFFSET + oldest * _ROW_BYTES
+        self.arena.put_u32(at + _NAME_LENGTH_OFFSET, 0)
+        self.arena.put_u32(at + _NAME_HASH_OFFSET, hash32)
+        self.arena.zero(at + _LAST_USE_TIME_OFFSET, _ROW_BYTES - _LAST_USE_TIME_OFFSET)
         # or the row would be the next to be reused
-        self.arena.put_u32(at + _USED_AT, now_s & _MASK32)
-        self.arena.put(at + _NAME, name)
-        self.arena.put_u32(at + _LENGTH, len(name))  # commit point
+        self.arena.put_u32(at + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
+        self.arena.put(at + _NAME_OFFSET, name)
+        self.arena.put_u32(at + _NAME_LENGTH_OFFSET, len(name))  # commit point
         return oldest
 
     def gateway_name(self, row: int) -> bytes:
         """Return the name of the gateway in `row`, or b"" if the row is unused."""
         at = self._row_offset(row)
-        return self.arena.copy(at + _NAME, self.arena.u32(at + _LENGTH))
+        return self.arena.copy(at + _NAME_OFFSET, self.arena.u32(at + _NAME_LENGTH_OFFSET))
 
     # -- fields -------------------------------------------------------------------------------
 
@@ -236,7 +251,7 @@ class GatewayTable:
 
     def is_disabled(self, row: int) -> bool:
         """Return True if the operator has disabled the gateway."""
-        return self.arena.u32(self._row_offset(row) + _DISABLED) != 0
+        return self.arena.u32(self._row_offset(row) + _IS_DISABLED_OFFSET) != 0
 
     def is_gateway_available(self, row: int, wall_ms: int) -> bool:
         """Return True if a call may be sent to the gateway in `row`.
@@ -245,55 +260,59 @@ class GatewayTable:
         is available only once its retry time has come, so that a call can test it.
         """
         at = self._row_offset(row)
-        if self.arena.u32(at + _DOWN):
-            return self.arena.u64(at + _RETRY_AT) <= wall_ms
-        return self.arena.u64(at + _PAUSED_UNTIL) <= wall_ms
+        if self.arena.u32(at + _IS_DOWN_OFFSET):
+            return self.arena.u64(at + _RETRY_TIME_OFFSET) <= wall_ms
+        return self.arena.u64(at + _PAUSED_UNTIL_OFFSET) <= wall_ms
 
     def down_reason(self, row: int) -> bytes:
         """Return a short text that says why the gateway is down."""
-        return self.arena.copy(self._row_offset(row) + _REASON, _REASON_BYTES).rstrip(b"\0")
+        return self.arena.copy(self._row_offset(row) + _DOWN_REASON_OFFSET, _REASON_BYTES).rstrip(
+            b"\0"
+        )
 
     def set_down_reason(self, row: int, reason: bytes) -> int:
         """Store a short text that says why the gateway is down."""
         text = reason[:_REASON_BYTES].ljust(_REASON_BYTES, b"\0")
-        self.arena.put(self._row_offset(row) + _REASON, text)
+        self.arena.put(self._row_offset(row) + _DOWN_REASON_OFFSET, text)
         return 0
 
     # -- counts -------------------------------------------------------------------------------
 
-    def increment_counter(self, row: int, count: int, n: int = 1) -> int:
+    def increment_counter(self, row: int, counter_index: int, n: int = 1) -> int:
         """Add `n` to one of the gateway's counters."""
-        self.arena.add_u64(self._row_offset(row) + _COUNTS + 8 * count, n)
+        self.arena.add_u64(self._row_offset(row) + _COUNTERS_OFFSET + 8 * counter_index, n)
         return 0
 
-    def read_counter(self, row: int, count: int) -> int:
+    def read_counter(self, row: int, counter_index: int) -> int:
         """Return the value of one of the gateway's counters."""
-        return self.arena.u64(self._row_offset(row) + _COUNTS + 8 * count)
+        return self.arena.u64(self._row_offset(row) + _COUNTERS_OFFSET + 8 * counter_index)
 
     def count_failure(self, row: int, code: int) -> int:
         """Count a failed call by its status code."""
-        start = self._row_offset(row) + _CODES
-        for at in range(start, start + 8 * _CODE_CELLS, 8):
+        start = self._row_offset(row) + _STATUS_COUNTERS_OFFSET
+        for at in range(start, start + 8 * _MAX_STATUS_COUNTERS, 8):
             word = self.arena.u64(at)
-            if word == 0 and self.arena.compare_swap_u64(at, 0, (code << _CODE_BIT) + 1):
+            if word == 0 and self.arena.compare_swap_u64(at, 0, (code << _STATUS_CODE_SHIFT) + 1):
                 return 0
-            if self.arena.u64(at) >> _CODE_BIT == code:
+            if self.arena.u64(at) >> _STATUS_CODE_SHIFT == code:
                 self.arena.add_u64(at, 1)
                 return 0
-        self.increment_counter(row, _OTHER_CODES)
+        self.increment_counter(row, _OTHER_STATUS_FAILURES)
         return 0
 
     def failures_by_code(self, row: int) -> dict[int, int]:
         """Return the gateway's failure counts by status code."""
-        start = self._row_offset(row) + _CODES
-        words = [self.arena.u64(at) for at in range(start, start + 8 * _CODE_CELLS, 8)]
-        return {word >> _CODE_BIT: word % (1 << _CODE_BIT) for word in words if word}
+        start = self._row_offset(row) + _STATUS_COUNTERS_OFFSET
+        words = [self.arena.u64(at) for at in range(start, start + 8 * _MAX_STATUS_COUNTERS, 8)]
+        return {
+            word >> _STATUS_CODE_SHIFT: word % (1 << _STATUS_CODE_SHIFT) for word in words if word
+        }
 
     def _row_offset(self, row: int) -> int:
         if row >= self.rows:
             raise ShmError(f"there is no row {row} for a gateway")
-        return _ROWS + row * _ROW
+        return _ROWS_OFFSET + row * _ROW_BYTES
 
 
-def _hash_of(name: bytes) -> int:
+def _hash_gateway_name(name: bytes) -> int:
     return (mix64(fnv1a(name, 0)) & _MASK32) or 1

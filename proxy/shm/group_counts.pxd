@@ -4,7 +4,7 @@ from libc.stdint cimport uint32_t
 from proxy.shm.profile_table cimport ProfileTable
 from proxy.shm.packed cimport get_u32, put_u32
 
-cdef size_t _INDEX, _GROUP, _GENERATION, _COUNT
+cdef size_t _GROUP_INDEX_OFFSET, _GROUP_BYTES, _GROUP_GENERATION_OFFSET, _DIALOG_COUNT_OFFSET
 
 
 @cython.final

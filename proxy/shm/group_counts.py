@@ -33,15 +33,21 @@ from __future__ import annotations
 
 import cython
 
-from proxy.shm.profile_table import COUNT_AT, GENERATION_AT, GROUP_BYTES, INDEX_AT, ProfileTable
+from proxy.shm.profile_table import (
+    DIALOG_COUNT_OFFSET,
+    GROUP_BYTES,
+    GROUP_GENERATION_OFFSET,
+    GROUP_INDEX_OFFSET,
+    ProfileTable,
+)
 
 if not cython.compiled:
     from proxy.shm.words import get_u32, put_u32
 
-_INDEX = INDEX_AT
-_GROUP = GROUP_BYTES
-_GENERATION = GENERATION_AT
-_COUNT = COUNT_AT
+_GROUP_INDEX_OFFSET = GROUP_INDEX_OFFSET
+_GROUP_BYTES = GROUP_BYTES
+_GROUP_GENERATION_OFFSET = GROUP_GENERATION_OFFSET
+_DIALOG_COUNT_OFFSET = DIALOG_COUNT_OFFSET
 
 
 class ProfileCountTracker:
@@ -68,11 +74,11 @@ class ProfileCountTracker:
         used = 0
         for group in range(table.groups):
             generation = count = 0
-            if table.arena.u32(_INDEX + 4 * group):
+            if table.arena.u32(_GROUP_INDEX_OFFSET + 4 * group):
                 used += 1
-                at = table.groups_at + group * _GROUP
-                generation = table.arena.u32(at + _GENERATION)
-                count = table.arena.u32(at + _COUNT)
+                at = table.groups_offset + group * _GROUP_BYTES
+                generation = table.arena.u32(at + _GROUP_GENERATION_OFFSET)
+                count = table.arena.u32(at + _DIALOG_COUNT_OFFSET)
             before = get_u32(p, 8 * group + 4)
             if count == before and (count == 0 or generation == get_u32(p, 8 * group)):
                 continue
@@ -80,7 +86,7 @@ class ProfileCountTracker:
                 gone.append(self.keys.pop(group))
             if count:
                 key = table.read_group_key(group)
-                if not key or table.arena.u32(at + _GENERATION) != generation:
+                if not key or table.arena.u32(at + _GROUP_GENERATION_OFFSET) != generation:
                     count = 0  # the group is being reassigned; check it next time
                 else:
                     self.keys[group] = key

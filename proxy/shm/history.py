@@ -19,9 +19,9 @@ from proxy.shm.event_ring import (
 )
 from proxy.shm.history_codec import (
     CALL_KIND,
-    CARRIED_CATEGORY,
-    CATEGORY_LINK_AT,
-    HEADS_AT,
+    CATEGORY_HEADS_OFFSET,
+    CATEGORY_LINK_OFFSET,
+    GATEWAY_CALLS_CATEGORY,
     add_answered_call,
     append_event,
     encode_event,
@@ -31,8 +31,8 @@ from proxy.shm.history_codec import (
 
 EVENT_STRUCT: Final = Struct("<BBHHBBQIII8B")
 TIME_STRUCT: Final = Struct("<8xQ8xI")
-TIMES_AT: Final = EVENT_HEADER_BYTES + 20
-UNTIL_AT: Final = EVENT_HEADER_BYTES + 24
+REPEAT_COUNT_OFFSET: Final = EVENT_HEADER_BYTES + 20
+REPEAT_SPAN_OFFSET: Final = EVENT_HEADER_BYTES + 24
 MAX_TEXT_BYTES: Final = history_codec.MAX_TEXT_BYTES
 MAX_NUMBER_DIGITS: Final = 15  # digits
 DIGITS: Final = b"0123456789"
@@ -66,8 +66,8 @@ class EventCategory(IntEnum):
 
     NONE = 0
     FAILURES = 1
-    GONE = 2  # phones that are no longer registered
-    CARRIED = CARRIED_CATEGORY  # calls routed through a gateway
+    LOST_REGISTRATIONS = 2  # phones that are no longer registered
+    GATEWAY_CALLS = GATEWAY_CALLS_CATEGORY  # calls routed through a gateway
 
 
 # busy, cancelled, declined …
@@ -140,8 +140,12 @@ class HistoryEvent(NamedTuple):
         if self.refuser.startswith(LIMIT_REJECTION_PREFIXES):
             return EventCategory.FAILURES
         if self.gateways:
-            return EventCategory.CARRIED
-        return EventCategory.GONE if self.kind in UNREGISTERED_KINDS else EventCategory.NONE
+            return EventCategory.GATEWAY_CALLS
+        return (
+            EventCategory.LOST_REGISTRATIONS
+            if self.kind in UNREGISTERED_KINDS
+            else EventCategory.NONE
+        )
 
     @property
     def caller(self) -> bytes:
@@ -173,37 +177,37 @@ class HistoryEvent(NamedTuple):
             *map(normalize_search_name, users[2:]),
         )
 
-    def is_duplicate_of(self, before: HistoryEvent) -> bool:
-        """Return True if `before` is the very same event, reported twice."""
-        is_same = self[:4] == before[:4] and self.call_id == before.call_id
+    def is_duplicate_of(self, earlier: HistoryEvent) -> bool:
+        """Return True if `earlier` is the very same event, reported twice."""
+        is_same = self[:4] == earlier[:4] and self.call_id == earlier.call_id
         if is_same and not self.call_id:  # several contacts of a user may expire in one second
-            is_same = self.search_keys == before.search_keys and self.phrase == before.phrase
+            is_same = self.search_keys == earlier.search_keys and self.phrase == earlier.phrase
         return is_same and self.kind != EventKind.REFUSED  # rejections can be simultaneous
 
-    def is_repeat_of(self, before: HistoryEvent) -> bool:
-        """Return True if this event repeats the earlier event `before`, so both can be merged.
+    def is_repeat_of(self, earlier: HistoryEvent) -> bool:
+        """Return True if this event repeats the earlier event `earlier`, so both can be merged.
 
         A repeat has the same parties, source host and outcome, and occurs within `MERGE_WINDOW_MS`.
         An answered call is never a repeat.
         """
         return (
-            (self.kind, self.who, self.other) == (before.kind, before.who, before.other)
-            and strip_port(self.source) == strip_port(before.source)
-            and self.code == before.code != 200
-            and (self.refuser, self.phrase) == (before.refuser, before.phrase)
-            and self.details == before.details
-            and 0 <= self.at_ms - before.at_ms < MERGE_WINDOW_MS
+            (self.kind, self.who, self.other) == (earlier.kind, earlier.who, earlier.other)
+            and strip_port(self.source) == strip_port(earlier.source)
+            and self.code == earlier.code != 200
+            and (self.refuser, self.phrase) == (earlier.refuser, earlier.phrase)
+            and self.details == earlier.details
+            and 0 <= self.at_ms - earlier.at_ms < MERGE_WINDOW_MS
         )
 
-    def replaces(self, before: HistoryEvent) -> bool:
-        """Return True if this repeated call should replace the stored event `before`.
+    def replaces(self, earlier: HistoryEvent) -> bool:
+        """Return True if this repeated call should replace the stored event `earlier`.
 
         Replacing it keeps the newest Call-ID in the history. During a flood of rapid repeats the
         result is False, so that only the repeat count is increased.
         """
-        gap_ms = self.at_ms - before.last_ms
-        return self.call_id not in (b"", before.call_id) and gap_ms >= (
-            0 if before.times < MAX_QUICK_REPEATS else FLOOD_GAP_MS
+        gap_ms = self.at_ms - earlier.last_ms
+        return self.call_id not in (b"", earlier.call_id) and gap_ms >= (
+            0 if earlier.times < MAX_QUICK_REPEATS else FLOOD_GAP_MS
         )
 
 
@@ -241,18 +245,18 @@ class History(EventFile):
             event = event._replace(at_ms=before.at_ms, until_s=until_s, times=times)
             append_event(self.ring, event.encode(), event.category)
             if self.ring.has_event(position):  # unless the new event has overwritten it
-                arena.put_u32(at + TIMES_AT, 0)
+                arena.put_u32(at + REPEAT_COUNT_OFFSET, 0)
             return True
-        arena.put_u32(at + UNTIL_AT, until_s)
-        arena.put_u32(at + TIMES_AT, times)
+        arena.put_u32(at + REPEAT_SPAN_OFFSET, until_s)
+        arena.put_u32(at + REPEAT_COUNT_OFFSET, times)
         return False
 
-    def newest_events_in_category(self, thread: EventCategory) -> Iterator[HistoryEvent]:
+    def newest_events_in_category(self, category: EventCategory) -> Iterator[HistoryEvent]:
         """Yield the events of a category, newest first."""
         arena = self.ring.arena
-        position = arena.u64(HEADS_AT + 8 * thread)
+        position = arena.u64(CATEGORY_HEADS_OFFSET + 8 * category)
         while self.ring.has_event(position):
-            step = arena.u32(self.ring.file_offset(position) + CATEGORY_LINK_AT)
+            step = arena.u32(self.ring.file_offset(position) + CATEGORY_LINK_OFFSET)
             body = self.ring.read_body(position)
             if not body:
                 return
@@ -284,19 +288,19 @@ class History(EventFile):
         """Delete up to `most` events that last occurred before `before_ms`."""
         self.drop_oldest(lambda body: _last_occurrence_ms(body) < before_ms, most)
 
-    def search(self, text: bytes, most: int) -> list[HistoryEvent]:
+    def search(self, text: bytes, max_events: int) -> list[HistoryEvent]:
         """Return the latest events for a user, number, address or Call-ID, newest first."""
         found: list[HistoryEvent] = []
         text = text[:MAX_TEXT_BYTES]
         for bucket in dict.fromkeys(
             map(bucket_for_name, (normalize_search_name(text), strip_port(text)))
         ):
-            found += islice(self._matching_events(bucket, text), most)
-        return sorted(found, key=lambda event: event.last_ms, reverse=True)[:most]
+            found += islice(self._matching_events(bucket, text), max_events)
+        return sorted(found, key=lambda event: event.last_ms, reverse=True)[:max_events]
 
-    def events_for_user(self, who: bytes) -> Iterator[HistoryEvent]:
+    def events_for_user(self, aor: bytes) -> Iterator[HistoryEvent]:
         """Yield the events of user@domain, newest first."""
-        return self._matching_events(bucket_for_name(normalize_search_name(who)), who)
+        return self._matching_events(bucket_for_name(normalize_search_name(aor)), aor)
 
     def _matching_events(self, bucket: int, text: bytes) -> Iterator[HistoryEvent]:
         has_domain = b"@" in text  # if so, it appears verbatim in the event
@@ -317,13 +321,14 @@ class History(EventFile):
                 yield event
             position = self.ring.next_position(position)
 
-    def numbers_ending_with(self, end: bytes) -> Iterator[bytes]:
-        """Yield user@domain for each phone number in the history that ends with the digits `end`.
+    def numbers_ending_with(self, suffix: bytes) -> Iterator[bytes]:
+        """Yield user@domain for each phone number in the history that ends with the digits
+        `suffix`.
 
         For speed, the raw file is searched. The bytes before a number may also be digits, so each
         candidate is verified by a lookup.
         """
-        ring, wanted = self.ring, end + b"@"
+        ring, wanted = self.ring, suffix + b"@"
         runs = set()
         for offset in range(0, ring.size, SCAN_CHUNK_BYTES):
             data = ring.arena.copy(
@@ -331,10 +336,10 @@ class History(EventFile):
             )
             at = data.find(wanted)
             while at >= 0:
-                runs.add(data[max(0, at - MAX_NUMBER_DIGITS) : at + len(end)])
+                runs.add(data[max(0, at - MAX_NUMBER_DIGITS) : at + len(suffix)])
                 at = data.find(wanted, at + 1)
         digits = {run[len(run.rstrip(DIGITS)) :] for run in runs}
-        for number in {run[at:] for run in digits for at in range(len(run) - len(end) + 1)}:
+        for number in {run[at:] for run in digits for at in range(len(run) - len(suffix) + 1)}:
             for event in self.search(number, 1):
                 users = (event.who, event.other, event.transferred_by)
                 yield next(

@@ -8,11 +8,13 @@ from proxy.shm.packed cimport (
 from proxy.sip.draft cimport put_bytes
 from proxy.sip.grammar cimport find_byte, ranges_equal
 
-cdef Py_ssize_t _MAX_TEXT_BYTES, _MAX_DETAILS_BYTES, _AT_CODE, _AT_NODE, _AT_TIME, _TEXTS_AT
+cdef Py_ssize_t _MAX_TEXT_BYTES, _MAX_DETAILS_BYTES, _STATUS_CODE_OFFSET, _NODE_ID_OFFSET
+cdef Py_ssize_t _TIMESTAMP_OFFSET, _TEXT_FIELDS_OFFSET
 cdef size_t EVENT_HEADER_BYTES
-cdef int _WHO, _OTHER, _SOURCE, _CALL_ID, _GATEWAYS, _TRANSFEROR, _DETAILS, _TEXTS
-cdef int _SAME_CALL_ID_DEPTH, _COLON, _BRACKET, _CLOSING_BRACKET, _PLUS, _AT_SIGN
-cdef unsigned int _SUCCESS
+cdef int _USER_FIELD, _OTHER_PARTY_FIELD, _SOURCE_FIELD, _CALL_ID_FIELD, _GATEWAYS_FIELD
+cdef int _TRANSFEROR_FIELD, _DETAILS_FIELD, _TEXT_FIELD_COUNT
+cdef int _DUPLICATE_SEARCH_DEPTH, _COLON, _OPENING_BRACKET, _CLOSING_BRACKET, _PLUS, _AT_SIGN
+cdef unsigned int _STATUS_OK
 cdef uint64_t _MAX_U32
 cdef bytes _LENGTH_OFFSETS
 
@@ -36,10 +38,10 @@ cpdef bint add_answered_call(EventRing ring, bytes body) except -1
 @cython.locals(p="const unsigned char *", bucket="unsigned int", position=uint64_t, _=int,
                before=bytes, found=list, is_repeat=bint)
 cpdef list list_similar_events(EventRing ring, bytes body, int depth)
-cdef bint _have_same_parties(bytes body, bytes other) except -1
+cdef bint _have_same_parties(bytes body, bytes other_body) except -1
 @cython.locals(p="const unsigned char *", q="const unsigned char *",
                offsets="const unsigned char *", size=int, at=Py_ssize_t)
-cdef bint _have_same_text(bytes body, bytes other, int field) except -1
+cdef bint _have_same_text(bytes body, bytes other_body, int field) except -1
 @cython.locals(p="const unsigned char *", by_user=bint, source="unsigned int", who="unsigned int",
                position=uint64_t, head=size_t, before=uint64_t, link_at=size_t)
 cpdef append_event(EventRing ring, bytes body, int category)

@@ -16,7 +16,7 @@ from __future__ import annotations
 import cython
 
 from proxy.shm.event_ring import EVENT_HEADER_BYTES, EventRing, bucket_for_name_slice
-from proxy.shm.layout import KIND_WORDS_AT
+from proxy.shm.layout import CUSTOM_HEADER_OFFSET
 
 if not cython.compiled:
     from proxy.shm.words import (
@@ -33,25 +33,34 @@ if not cython.compiled:
 
 MAX_TEXT_BYTES = 120  # maximum size of each text field
 MAX_DETAILS_BYTES = 200
-CATEGORY_LINK_AT = 4
-HEADS_AT = KIND_WORDS_AT + 24  # after the ring's own header words
-CARRIED_CATEGORY = 3
+CATEGORY_LINK_OFFSET = 4
+CATEGORY_HEADS_OFFSET = CUSTOM_HEADER_OFFSET + 24  # after the ring's own header words
+GATEWAY_CALLS_CATEGORY = 3
 CALL_KIND = 1
-AT_NODE = 4
+NODE_ID_OFFSET = 4
 
 # Cython compiles these to C constants.
 _MAX_TEXT_BYTES = MAX_TEXT_BYTES
 _MAX_DETAILS_BYTES = MAX_DETAILS_BYTES
-_AT_CODE = 2
-_AT_NODE = AT_NODE
-_AT_TIME = 8
-_TEXTS_AT = 36
+_STATUS_CODE_OFFSET = 2
+_NODE_ID_OFFSET = NODE_ID_OFFSET
+_TIMESTAMP_OFFSET = 8
+_TEXT_FIELDS_OFFSET = 36
 _LENGTH_OFFSETS = bytes((*range(28, 36), 1, 6, 7))  # in the order of the texts
-_WHO, _OTHER, _SOURCE, _CALL_ID, _GATEWAYS, _TRANSFEROR, _DETAILS, _TEXTS = 0, 1, 2, 3, 6, 9, 10, 11
+(
+    _USER_FIELD,
+    _OTHER_PARTY_FIELD,
+    _SOURCE_FIELD,
+    _CALL_ID_FIELD,
+    _GATEWAYS_FIELD,
+    _TRANSFEROR_FIELD,
+    _DETAILS_FIELD,
+    _TEXT_FIELD_COUNT,
+) = 0, 1, 2, 3, 6, 9, 10, 11
 _MAX_U32 = 0xFFFFFFFF
-_SUCCESS = 200
-_SAME_CALL_ID_DEPTH = 4  # events of a Call-ID's bucket that are checked for a duplicate
-_COLON, _BRACKET, _CLOSING_BRACKET, _PLUS, _AT_SIGN = list(b":[]+@")
+_STATUS_OK = 200
+_DUPLICATE_SEARCH_DEPTH = 4  # events of a Call-ID's bucket that are checked for a duplicate
+_COLON, _OPENING_BRACKET, _CLOSING_BRACKET, _PLUS, _AT_SIGN = list(b":[]+@")
 
 
 def encode_event(
@@ -64,22 +73,26 @@ def encode_event(
     until_s: int,
     node: int,
 ) -> bytes:
-    """Return an encoded event. The eleven `texts` are in layout order, and are cut to size."""
+    """Serialize a call or registration event for the history.
+
+    `texts` holds the event's eleven text fields, such as the user and the Call-ID, in the order
+    given in the module docstring. A text that is too long is truncated.
+    """
     offsets = _LENGTH_OFFSETS
-    size = _TEXTS_AT
-    for field in range(_TEXTS):
+    size = _TEXT_FIELDS_OFFSET
+    for field in range(_TEXT_FIELD_COUNT):
         size += _stored_length(texts[field], field)
     body = zeroed_buffer(size)
     p = body
     p[0] = kind
-    put_u16(p, _AT_CODE, code)
-    put_u16(p, _AT_NODE, node)
-    put_u64(p, _AT_TIME, at_ms)
+    put_u16(p, _STATUS_CODE_OFFSET, code)
+    put_u16(p, _NODE_ID_OFFSET, node)
+    put_u64(p, _TIMESTAMP_OFFSET, at_ms)
     put_u32(p, 16, min(duration_ms, _MAX_U32))
     put_u32(p, 20, times)
     put_u32(p, 24, until_s)
-    at = _TEXTS_AT
-    for field in range(_TEXTS):
+    at = _TEXT_FIELDS_OFFSET
+    for field in range(_TEXT_FIELD_COUNT):
         text = texts[field]
         size = _stored_length(text, field)
         p[offsets[field]] = size
@@ -89,7 +102,7 @@ def encode_event(
 
 
 def join_events(bodies: list[bytes]) -> bytes:
-    """Return encoded events as one message, each after its u16 length."""
+    """Concatenate encoded history events into one message, each preceded by its u16 length."""
     size = 0
     for body in bodies:
         size += 2 + len(body)
@@ -114,13 +127,16 @@ def split_events(batch: bytes) -> list[bytes]:
 
 
 def _stored_length(text: bytes, field: int) -> int:
-    return min(len(text), _MAX_DETAILS_BYTES if field == _DETAILS else _MAX_TEXT_BYTES)
+    return min(len(text), _MAX_DETAILS_BYTES if field == _DETAILS_FIELD else _MAX_TEXT_BYTES)
 
 
 def _text_offset(p: bytes, field: int) -> int:
-    """Return the offset of a text, or for `_TEXTS` the size of the event."""
+    """Return the offset of the text field with the index `field` in the encoded event `p`.
+
+    For `_TEXT_FIELD_COUNT`, the index after the last field, the result is the event's size.
+    """
     offsets = _LENGTH_OFFSETS
-    at = _TEXTS_AT
+    at = _TEXT_FIELDS_OFFSET
     for before in range(field):
         at += p[offsets[before]]
     return at
@@ -129,28 +145,28 @@ def _text_offset(p: bytes, field: int) -> int:
 def is_answered_call(body: bytes) -> bool:
     """Return True if `body` is the complete event of an answered call."""
     p = body
-    if len(body) < _TEXTS_AT or len(body) < _text_offset(p, _TEXTS):
+    if len(body) < _TEXT_FIELDS_OFFSET or len(body) < _text_offset(p, _TEXT_FIELD_COUNT):
         return False
-    return p[0] == CALL_KIND and get_u16(p, _AT_CODE) == _SUCCESS
+    return p[0] == CALL_KIND and get_u16(p, _STATUS_CODE_OFFSET) == _STATUS_OK
 
 
 def add_answered_call(ring: EventRing, body: bytes) -> bool:
     """Append the event of an answered call; return False if it is already stored."""
     p = body
-    bucket = _bucket_of_name(p, _CALL_ID)
+    bucket = _bucket_of_name(p, _CALL_ID_FIELD)
     position = ring.newest_in_bucket(bucket)
-    for _ in range(_SAME_CALL_ID_DEPTH):
+    for _ in range(_DUPLICATE_SEARCH_DEPTH):
         if not ring.has_event(position):
             break
-        if ring.arena.u64(ring.file_offset(position) + EVENT_HEADER_BYTES + _AT_TIME) == get_u64(
-            p, _AT_TIME
-        ):
+        if ring.arena.u64(
+            ring.file_offset(position) + EVENT_HEADER_BYTES + _TIMESTAMP_OFFSET
+        ) == get_u64(p, _TIMESTAMP_OFFSET):
             before = ring.read_body(position)
-            if _have_same_parties(body, before) and _have_same_text(body, before, _CALL_ID):
+            if _have_same_parties(body, before) and _have_same_text(body, before, _CALL_ID_FIELD):
                 return False
         position = ring.previous_in_bucket(position, bucket)
-    has_gateways = _text_offset(p, _GATEWAYS + 1) > _text_offset(p, _GATEWAYS)
-    append_event(ring, body, CARRIED_CATEGORY if has_gateways else 0)
+    has_gateways = _text_offset(p, _GATEWAYS_FIELD + 1) > _text_offset(p, _GATEWAYS_FIELD)
+    append_event(ring, body, GATEWAY_CALLS_CATEGORY if has_gateways else 0)
     return True
 
 
@@ -160,7 +176,7 @@ def list_similar_events(ring: EventRing, body: bytes, depth: int) -> list[tuple[
     The newest `depth` events of the user's index bucket are searched.
     """
     p = body
-    bucket = _bucket_of_name(p, _WHO)
+    bucket = _bucket_of_name(p, _USER_FIELD)
     position = ring.newest_in_bucket(bucket)
     found = []
     for _ in range(depth):
@@ -168,63 +184,81 @@ def list_similar_events(ring: EventRing, body: bytes, depth: int) -> list[tuple[
             break
         before = ring.read_body(position)
         if _have_same_parties(body, before):
-            is_repeat = get_u16(before, _AT_CODE) == get_u16(p, _AT_CODE) != _SUCCESS
-            if is_repeat or get_u64(before, _AT_TIME) == get_u64(p, _AT_TIME):
+            is_repeat = (
+                get_u16(before, _STATUS_CODE_OFFSET)
+                == get_u16(p, _STATUS_CODE_OFFSET)
+                != _STATUS_OK
+            )
+            if is_repeat or get_u64(before, _TIMESTAMP_OFFSET) == get_u64(p, _TIMESTAMP_OFFSET):
                 found.append((position, before))
         position = ring.previous_in_bucket(position, bucket)
     return found
 
 
-def _have_same_parties(body: bytes, other: bytes) -> bool:
+def _have_same_parties(body: bytes, other_body: bytes) -> bool:
     """Return True if two events have the same kind, user and other party."""
-    if len(other) < _TEXTS_AT or body[0] != other[0]:
+    if len(other_body) < _TEXT_FIELDS_OFFSET or body[0] != other_body[0]:
         return False
-    return _have_same_text(body, other, _WHO) and _have_same_text(body, other, _OTHER)
+    return _have_same_text(body, other_body, _USER_FIELD) and _have_same_text(
+        body, other_body, _OTHER_PARTY_FIELD
+    )
 
 
-def _have_same_text(body: bytes, other: bytes, field: int) -> bool:
-    p, q, offsets = body, other, _LENGTH_OFFSETS
+def _have_same_text(body: bytes, other_body: bytes, field: int) -> bool:
+    p, q, offsets = body, other_body, _LENGTH_OFFSETS
     size, at = p[offsets[field]], _text_offset(q, field)
-    if size != q[offsets[field]] or at + size > len(other):
+    if size != q[offsets[field]] or at + size > len(other_body):
         return False
     return ranges_equal(p, _text_offset(p, field), q, at, size)
 
 
 def append_event(ring: EventRing, body: bytes, category: int) -> None:
-    """Append a complete event, and link it into its indexes and its category, unless that is 0.
+    """Append an encoded event to the history and add it to the search indexes.
 
     It is indexed by user, other party, source host and Call-ID. If a user's transfer created the
-    call, the transferor takes the place of the source host. After a crash, a stored event may be
-    missing from its category's list.
+    call, the transferor is indexed instead of the source host. Unless `category` is 0, the event is
+    also added to that category's list, from which a crash can leave it missing.
     """
     p = body
-    by_user = find_byte(p, _text_offset(p, _TRANSFEROR), _text_offset(p, _DETAILS), _AT_SIGN) >= 0
-    source = _bucket_of_name(p, _TRANSFEROR) if by_user else _bucket_of_source(p)
-    who = _bucket_of_name(p, _WHO)
-    ring.append(body, who, _bucket_of_name(p, _OTHER), source, _bucket_of_name(p, _CALL_ID))
+    by_user = (
+        find_byte(p, _text_offset(p, _TRANSFEROR_FIELD), _text_offset(p, _DETAILS_FIELD), _AT_SIGN)
+        >= 0
+    )
+    source = _bucket_of_name(p, _TRANSFEROR_FIELD) if by_user else _bucket_of_source(p)
+    who = _bucket_of_name(p, _USER_FIELD)
+    ring.append(
+        body,
+        who,
+        _bucket_of_name(p, _OTHER_PARTY_FIELD),
+        source,
+        _bucket_of_name(p, _CALL_ID_FIELD),
+    )
     if category:
-        position, head = ring.newest_in_bucket(who), HEADS_AT + 8 * category
+        position, head = ring.newest_in_bucket(who), CATEGORY_HEADS_OFFSET + 8 * category
         before = ring.arena.u64(head)
         if ring.has_event(before):
-            link_at = ring.file_offset(position) + CATEGORY_LINK_AT
+            link_at = ring.file_offset(position) + CATEGORY_LINK_OFFSET
             ring.arena.put_u32(link_at, (position - before) // 8)
         ring.arena.put_u64(head, position)
 
 
 def _bucket_of_name(p: bytes, field: int) -> int:
-    """Return the index bucket of a text in its normalized form (`normalize_search_name`)."""
+    """Return the search index bucket for one text field, such as the user, of an encoded event.
+
+    The text is normalized as in `normalize_search_name`.
+    """
     at, end = _text_offset(p, field), _text_offset(p, field + 1)
     return bucket_for_name_slice(p, at + 1 if at < end and p[at] == _PLUS else at, end)
 
 
 def _bucket_of_source(p: bytes) -> int:
     """Return the index bucket of the source address without its port (`strip_port`)."""
-    at, end = _text_offset(p, _SOURCE), _text_offset(p, _SOURCE + 1)
+    at, end = _text_offset(p, _SOURCE_FIELD), _text_offset(p, _SOURCE_FIELD + 1)
     colon = end - 1
     while colon > at and p[colon] != _COLON:
         colon -= 1
     end = colon if colon > at else end
-    if at < end and p[at] == _BRACKET:
+    if at < end and p[at] == _OPENING_BRACKET:
         at += 1
     return bucket_for_name_slice(
         p, at, end - 1 if at < end and p[end - 1] == _CLOSING_BRACKET else end

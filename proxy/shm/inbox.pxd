@@ -3,9 +3,10 @@ from libc.stdint cimport uint16_t, uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
 
-cdef size_t _LOCK_AT, _HEAD_AT, _TAIL_AT, _SLEEPING_AT, _RING_AT, _RECORD, _REWIND_THRESHOLD
-cdef uint32_t _SKIP, _EVEN
-cdef int _FULL, _QUEUED, _WAKE, _BUSY, _OWNER_DIED
+cdef size_t _LOCK_OFFSET, _RING_HEAD_OFFSET, _RING_TAIL_OFFSET, _WAKEUP_REQUEST_OFFSET
+cdef size_t _RING_DATA_OFFSET, _MESSAGE_HEADER_BYTES, _REWIND_THRESHOLD_BYTES
+cdef uint32_t _WRAP_MARKER, _CLEAR_LOW_BIT_MASK
+cdef int _FULL, _QUEUED, _QUEUED_NEEDS_WAKEUP, _LOCK_BUSY, _LOCK_OWNER_DIED
 
 
 @cython.final
@@ -23,7 +24,8 @@ cdef class Inbox:
                    bytes data) except -1
     @cython.locals(head="uint64_t", tail="uint64_t", at="size_t", left="size_t", skip="size_t",
                    first="uint64_t", length="size_t")
-    cdef bint _append(self, size_t need, uint16_t listener, bytes sockaddr, uint64_t received_ns,
+    cdef bint _append(self, size_t total_bytes, uint16_t listener, bytes sockaddr,
+        uint64_t received_ns,
                       bytes data) except -1
     @cython.locals(taken="list", data="bytes")
     cpdef list pop_batch(self, Py_ssize_t limit)
@@ -40,4 +42,4 @@ cdef class Inbox:
     cpdef int cancel_wakeup_request(self) except -1
     @cython.locals(number=uint32_t)
     cpdef uint32_t wakeup_request_id(self) except? 0
-    cpdef mark_wakeup_sent(self, uint32_t sleep)
+    cpdef mark_wakeup_sent(self, uint32_t request_id)

@@ -38,24 +38,24 @@ KIND = b"inbox"
 LAYOUT = "lock head | tail sleeping | ring: need listener address_length length 0 received_ns bytes"
 FULL = 0
 QUEUED = 1
-WAKE = 2
-SHORT_WAIT_NS = 500_000  # lock timeout for messages that the sender retransmits
-LONG_WAIT_NS = 200_000_000  # allows for a lock holder that has been descheduled
+QUEUED_NEEDS_WAKEUP = 2
+SHORT_LOCK_TIMEOUT_NS = 500_000  # lock timeout for messages that the sender retransmits
+LONG_LOCK_TIMEOUT_NS = 200_000_000  # allows for a lock holder that has been descheduled
 
-_LOCK_AT = layout.HEADER_BYTES
-_HEAD_AT = _LOCK_AT + layout.AFTER_LOCK
-_TAIL_AT = _LOCK_AT + layout.CACHE_LINE_BYTES
-_SLEEPING_AT = _TAIL_AT + 8
-_RING_AT = 2 * layout.HEADER_BYTES
-_RECORD = 24
-_SKIP = 0xFFFFFFFF  # wrap marker: the next message did not fit at the end
-_EVEN = 0xFFFFFFFE
-_REWIND_THRESHOLD = 1 << 17  # larger than any message
+_LOCK_OFFSET = layout.HEADER_BYTES
+_RING_HEAD_OFFSET = _LOCK_OFFSET + layout.LOCK_BYTES
+_RING_TAIL_OFFSET = _LOCK_OFFSET + layout.CACHE_LINE_BYTES
+_WAKEUP_REQUEST_OFFSET = _RING_TAIL_OFFSET + 8
+_RING_DATA_OFFSET = 2 * layout.HEADER_BYTES
+_MESSAGE_HEADER_BYTES = 24
+_WRAP_MARKER = 0xFFFFFFFF  # wrap marker: the next message did not fit at the end
+_CLEAR_LOW_BIT_MASK = 0xFFFFFFFE
+_REWIND_THRESHOLD_BYTES = 1 << 17  # larger than any message
 _FULL = FULL
 _QUEUED = QUEUED
-_WAKE = WAKE
-_BUSY = BUSY
-_OWNER_DIED = OWNER_DIED
+_QUEUED_NEEDS_WAKEUP = QUEUED_NEEDS_WAKEUP
+_LOCK_BUSY = BUSY
+_LOCK_OWNER_DIED = OWNER_DIED
 
 
 class Inbox:
@@ -66,22 +66,22 @@ class Inbox:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.size = arena.size - _RING_AT
+        self.size = arena.size - _RING_DATA_OFFSET
         self.corruption_count = 0
         self.listener = 0  # metadata of the last message read
         self.sockaddr = b""
         self.received_ns = 0
         self.next_position = 0  # position after that message
-        arena.lock_wait_ns = SHORT_WAIT_NS
+        arena.lock_wait_ns = SHORT_LOCK_TIMEOUT_NS
 
     @staticmethod
     def create(path: str | None = None, size: int = 4 * 1024 * 1024) -> Inbox:
         """Create an empty ring of `size` bytes (a power of two); anonymous if `path` is None."""
         if size < 4096 or size & (size - 1):
             raise ShmError(f"an inbox of {size} bytes is not possible: a power of two from 4096 on")
-        total = _RING_AT + size
+        total = _RING_DATA_OFFSET + size
         arena = layout.allocate_shared_file(path, total)
-        arena.init_lock(_LOCK_AT)
+        arena.init_lock(_LOCK_OFFSET)
         layout.write_header(arena, KIND, LAYOUT, (size,))
         return Inbox(arena)
 
@@ -89,14 +89,14 @@ class Inbox:
     def attach(path: str) -> Inbox:
         """Open an existing inbox file exclusively and reinitialise its lock."""
         inbox = Inbox.from_arena(Arena.open_exclusive(path))
-        inbox.arena.init_lock(_LOCK_AT)
+        inbox.arena.init_lock(_LOCK_OFFSET)
         return inbox
 
     @staticmethod
     def from_arena(arena: Arena) -> Inbox:
         """Return the inbox in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
-        layout.raise_if_header_mismatch(arena, header.geometry[0] + _RING_AT != arena.size)
+        layout.raise_if_header_mismatch(arena, header.geometry[0] + _RING_DATA_OFFSET != arena.size)
         return Inbox(arena)
 
     @staticmethod
@@ -106,31 +106,31 @@ class Inbox:
 
     def clear(self) -> None:
         """Discard all queued messages. The inbox must have no consumer."""
-        self.arena.put_u64(_TAIL_AT, self.arena.u64(_HEAD_AT))
+        self.arena.put_u64(_RING_TAIL_OFFSET, self.arena.u64(_RING_HEAD_OFFSET))
 
     def push(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> int:
         """Append a message to a worker's inbox and return a result code.
 
-        `QUEUED` means success. `WAKE` also means success, but the worker is asleep and must be
-        woken. `FULL` means that the message was not queued, for lack of space or after a lock
-        timeout.
+        `QUEUED` means success. `QUEUED_NEEDS_WAKEUP` also means success, but the worker is asleep
+        and must be woken. `FULL` means that the message was not queued, for lack of space or after
+        a lock timeout.
         """
-        need = (_RECORD + len(sockaddr) + len(data) + 7) & ~7
+        need = (_MESSAGE_HEADER_BYTES + len(sockaddr) + len(data) + 7) & ~7
         try:
-            if self.arena.lock(_LOCK_AT):
-                self.arena.mark_consistent(_LOCK_AT)
+            if self.arena.lock(_LOCK_OFFSET):
+                self.arena.mark_consistent(_LOCK_OFFSET)
         except LockTimeout:
             return _FULL
         try:
             queued = self._append(need, listener, sockaddr, received_ns, data)
         finally:
-            self.arena.unlock(_LOCK_AT)
+            self.arena.unlock(_LOCK_OFFSET)
         if not queued:
             return _FULL
         # The owner stores its flag and then reads the head. We stored the head and now read the
         # flag. With a fence on both sides, at least one sees the other's store.
         self.arena.fence()
-        return _WAKE if self.arena.u32(_SLEEPING_AT) & 1 else _QUEUED
+        return _QUEUED_NEEDS_WAKEUP if self.arena.u32(_WAKEUP_REQUEST_OFFSET) & 1 else _QUEUED
 
     def push_with_long_timeout(
         self, listener: int, sockaddr: bytes, received_ns: int, data: bytes
@@ -139,33 +139,33 @@ class Inbox:
 
         Use this for a message that its sender will not retransmit.
         """
-        self.arena.lock_wait_ns = LONG_WAIT_NS
+        self.arena.lock_wait_ns = LONG_LOCK_TIMEOUT_NS
         try:
             return self.push(listener, sockaddr, received_ns, data)
         finally:
-            self.arena.lock_wait_ns = SHORT_WAIT_NS
+            self.arena.lock_wait_ns = SHORT_LOCK_TIMEOUT_NS
 
     def _append(
-        self, need: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
+        self, total_bytes: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> bool:
-        head = self.arena.u64(_HEAD_AT)
-        tail = self.arena.u64(_TAIL_AT)
+        head = self.arena.u64(_RING_HEAD_OFFSET)
+        tail = self.arena.u64(_RING_TAIL_OFFSET)
         left = self.size - (head & (self.size - 1))
-        skip = left if left < need else 0
-        if need > self.size or head + skip + need - tail > self.size:
+        skip = left if left < total_bytes else 0
+        if total_bytes > self.size or head + skip + total_bytes - tail > self.size:
             return False
-        at = _RING_AT + (head & (self.size - 1))
+        at = _RING_DATA_OFFSET + (head & (self.size - 1))
         if skip:
-            self.arena.put_u32(at, _SKIP)
-            at = _RING_AT
+            self.arena.put_u32(at, _WRAP_MARKER)
+            at = _RING_DATA_OFFSET
         first = listener  # widen first: a C shift has the width of its operand
         length = len(sockaddr)
-        self.arena.put_u64(at, first << 32 | need | length << 48)
+        self.arena.put_u64(at, first << 32 | total_bytes | length << 48)
         self.arena.put_u64(at + 8, len(data))
         self.arena.put_u64(at + 16, received_ns)
-        self.arena.put(at + _RECORD, sockaddr)
-        self.arena.put(at + _RECORD + length, data)
-        self.arena.put_u64(_HEAD_AT, head + skip + need)  # commit point
+        self.arena.put(at + _MESSAGE_HEADER_BYTES, sockaddr)
+        self.arena.put(at + _MESSAGE_HEADER_BYTES + length, data)
+        self.arena.put_u64(_RING_HEAD_OFFSET, head + skip + total_bytes)  # commit point
         return True
 
     def pop_batch(self, limit: int) -> list[tuple[int, bytes, int, bytes]]:
@@ -196,29 +196,29 @@ class Inbox:
 
         The message stays queued until `consume_peeked`, so it is read again if the reader crashes.
         """
-        head = self.arena.u64(_HEAD_AT)
-        tail = self.arena.u64(_TAIL_AT)
+        head = self.arena.u64(_RING_HEAD_OFFSET)
+        tail = self.arena.u64(_RING_TAIL_OFFSET)
         while tail != head:
             left = self.size - (tail & (self.size - 1))
-            at = _RING_AT + (tail & (self.size - 1))
+            at = _RING_DATA_OFFSET + (tail & (self.size - 1))
             first = self.arena.u64(at)
-            need = first & _SKIP
-            if need == _SKIP:
+            need = first & _WRAP_MARKER
+            if need == _WRAP_MARKER:
                 tail += left
                 continue
             address_length = first >> 48
             length = self.arena.u32(at + 8)
-            if need > left or _RECORD + address_length + length > need or need & 7:
+            if need > left or _MESSAGE_HEADER_BYTES + address_length + length > need or need & 7:
                 self.corruption_count += 1  # memory corruption: discard the ring's contents
                 tail = head
                 break
             self.listener = first >> 32 & 0xFFFF
-            self.sockaddr = self.arena.copy(at + _RECORD, address_length)
+            self.sockaddr = self.arena.copy(at + _MESSAGE_HEADER_BYTES, address_length)
             self.received_ns = self.arena.u64(at + 16)
             self.next_position = tail + need
-            data: bytes = self.arena.copy(at + _RECORD + address_length, length)
+            data: bytes = self.arena.copy(at + _MESSAGE_HEADER_BYTES + address_length, length)
             return data
-        if tail & (self.size - 1) >= _REWIND_THRESHOLD:
+        if tail & (self.size - 1) >= _REWIND_THRESHOLD_BYTES:
             tail = self._rewind(tail)
         self.next_position = tail
         return None
@@ -228,23 +228,25 @@ class Inbox:
 
         Return the new read position. It is unchanged if the inbox is locked or no longer empty.
         """
-        got = self.arena.try_lock(_LOCK_AT)
-        if got == _BUSY:
+        got = self.arena.try_lock(_LOCK_OFFSET)
+        if got == _LOCK_BUSY:
             return tail
-        if got == _OWNER_DIED:
-            self.arena.mark_consistent(_LOCK_AT)
-        if self.arena.u64(_HEAD_AT) == tail:
+        if got == _LOCK_OWNER_DIED:
+            self.arena.mark_consistent(_LOCK_OFFSET)
+        if self.arena.u64(_RING_HEAD_OFFSET) == tail:
             at = tail & (self.size - 1)
-            self.arena.put_u32(_RING_AT + at, _SKIP)  # for a successor that finds the tail here
+            self.arena.put_u32(
+                _RING_DATA_OFFSET + at, _WRAP_MARKER
+            )  # for a successor that finds the tail here
             tail += self.size - at
-            self.arena.put_u64(_HEAD_AT, tail)
-            self.arena.put_u64(_TAIL_AT, tail)
-        self.arena.unlock(_LOCK_AT)
+            self.arena.put_u64(_RING_HEAD_OFFSET, tail)
+            self.arena.put_u64(_RING_TAIL_OFFSET, tail)
+        self.arena.unlock(_LOCK_OFFSET)
         return tail
 
     def consume_peeked(self) -> int:
         """Remove the message that `peek` returned."""
-        self.arena.put_u64(_TAIL_AT, self.next_position)
+        self.arena.put_u64(_RING_TAIL_OFFSET, self.next_position)
         return 0
 
     def request_wakeup(self) -> bool:
@@ -253,39 +255,46 @@ class Inbox:
         Return False, and withdraw the request, if messages are already waiting. Each request gets a
         new odd ID, which is incremented when the request ends.
         """
-        number = self.arena.u32(_SLEEPING_AT)
-        self.arena.put_u32(_SLEEPING_AT, (number + 1) | 1)
+        number = self.arena.u32(_WAKEUP_REQUEST_OFFSET)
+        self.arena.put_u32(_WAKEUP_REQUEST_OFFSET, (number + 1) | 1)
         self.arena.fence()
-        if self.arena.u64(_HEAD_AT) == self.arena.u64(_TAIL_AT):
+        if self.arena.u64(_RING_HEAD_OFFSET) == self.arena.u64(_RING_TAIL_OFFSET):
             return True
         self.cancel_wakeup_request()
         return False
 
     def cancel_wakeup_request(self) -> int:
         """Cancel the owner's request to be woken."""
-        self.arena.put_u32(_SLEEPING_AT, (self.arena.u32(_SLEEPING_AT) + 1) & _EVEN)
+        self.arena.put_u32(
+            _WAKEUP_REQUEST_OFFSET,
+            (self.arena.u32(_WAKEUP_REQUEST_OFFSET) + 1) & _CLEAR_LOW_BIT_MASK,
+        )
         return 0
 
     def wakeup_request_id(self) -> int:
         """Return the ID of the inbox owner's pending request to be woken, or 0 if there is none."""
-        number = self.arena.u32(_SLEEPING_AT)
+        number = self.arena.u32(_WAKEUP_REQUEST_OFFSET)
         return number if number & 1 else 0
 
-    def mark_wakeup_sent(self, sleep: int) -> None:
+    def mark_wakeup_sent(self, request_id: int) -> None:
         """Record that the inbox's owner has been woken, so that other senders do not wake it again.
 
-        `sleep` is the ID from `wakeup_request_id`; a newer request is not affected. Call this after
-        sending the wake-up, not before, because the sending process may crash in between.
+        `request_id` is the ID from `wakeup_request_id`; a newer request is not affected. Call this
+        after sending the wake-up, not before, because the sending process may crash in between.
         """
-        self.arena.compare_swap_u32(_SLEEPING_AT, sleep, (sleep + 1) & _EVEN)
+        self.arena.compare_swap_u32(
+            _WAKEUP_REQUEST_OFFSET, request_id, (request_id + 1) & _CLEAR_LOW_BIT_MASK
+        )
 
     @property
     def is_empty(self) -> bool:
         """True if no message is queued."""
-        return self.arena.u64(_HEAD_AT) == self.arena.u64(_TAIL_AT)
+        return self.arena.u64(_RING_HEAD_OFFSET) == self.arena.u64(_RING_TAIL_OFFSET)
 
     @property
     def used_bytes(self) -> int:
         """The number of bytes queued in the ring."""
-        tail = self.arena.u64(_TAIL_AT)  # read first, or it could overtake the head that was read
-        return self.arena.u64(_HEAD_AT) - tail
+        tail = self.arena.u64(
+            _RING_TAIL_OFFSET
+        )  # read first, or it could overtake the head that was read
+        return self.arena.u64(_RING_HEAD_OFFSET) - tail

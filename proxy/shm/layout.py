@@ -38,46 +38,46 @@ HEADER_BYTES: Final = 4096
 CACHE_LINE_BYTES: Final = 64
 
 # Header, fixed part (checksummed).
-_KIND: Final = 16
-_LAYOUT: Final = 32
-_FILE_SIZE: Final = 40
-_CREATED_AT: Final = 48
-_SEED: Final = 56
-_GEOMETRY: Final = 64
+_FILE_KIND_OFFSET: Final = 16
+_LAYOUT_HASH_OFFSET: Final = 32
+_FILE_SIZE_OFFSET: Final = 40
+_CREATION_TIME_OFFSET: Final = 48
+_HASH_SEED_OFFSET: Final = 56
+_GEOMETRY_OFFSET: Final = 64
 _GEOMETRY_WORDS: Final = 16
-_CHECKSUM: Final = 256
+_HEADER_CHECKSUM_OFFSET: Final = 256
 # Header, changing part.
-_CLEAN: Final = 512
-_EPOCH: Final = 516
-_BOOT_ID: Final = 528
+_CLEAN_SHUTDOWN_OFFSET: Final = 512
+_OPEN_COUNT_OFFSET: Final = 516
+_BOOT_ID_OFFSET: Final = 528
 _BOOT_ID_BYTES: Final = 48
-KIND_WORDS_AT: Final = 576  # start of the header words specific to the kind of file
+CUSTOM_HEADER_OFFSET: Final = 576  # start of the header words specific to the kind of file
 
 # Offset of the words that follow a lock in its cache line.
-AFTER_LOCK: Final = 48
+LOCK_BYTES: Final = 48
 
 # Field offsets within a table slot.
-GENERATION: Final = 0
-NEXT: Final = 4
-STATE: Final = 8
-CHECKSUM: Final = 12
-HASH: Final = 16  # the checksum covers everything from here on
-PAYLOAD_LENGTH: Final = 20
-UNITS: Final = 24
-KEY_LENGTH: Final = 28
-EXPIRES_AT: Final = 32
-SLOT_HEADER: Final = 40
+SLOT_GENERATION_OFFSET: Final = 0
+SLOT_NEXT_OFFSET: Final = 4
+SLOT_STATE_OFFSET: Final = 8
+SLOT_CHECKSUM_OFFSET: Final = 12
+SLOT_HASH_OFFSET: Final = 16  # the checksum covers everything from here on
+PAYLOAD_LENGTH_OFFSET: Final = 20
+SLOT_GAUGE_OFFSET: Final = 24
+KEY_LENGTH_OFFSET: Final = 28
+SLOT_EXPIRY_OFFSET: Final = 32
+SLOT_HEADER_BYTES: Final = 40
 
-FREE: Final = 0  # zero, so that the slots of a new page are free
-CLAIMED: Final = 0x434C4149
-LIVE: Final = 0x4C495645
+SLOT_FREE: Final = 0  # zero, so that the slots of a new page are free
+SLOT_CLAIMED: Final = 0x434C4149
+SLOT_LIVE: Final = 0x4C495645
 
 TOMBSTONE_UNITS: Final = 1 << 24  # units of a location record that has only tombstones
 
-REF_SHIFT: Final = 5  # a reference is a file offset in units of 32 bytes
+SLOT_REFERENCE_SHIFT: Final = 5  # a reference is a file offset in units of 32 bytes
 PAGE_BYTES: Final = 65_536
 FREE_LISTS_PER_CLASS: Final = 4  # free lists per size class
-MAX_CHAIN: Final = 4_096
+MAX_CHAIN_LENGTH: Final = 4_096
 
 SLOT_SIZES: Final = tuple(
     [128]
@@ -85,12 +85,13 @@ SLOT_SIZES: Final = tuple(
 )
 
 TABLE_LAYOUT: Final = (
-    f"slot {SLOT_HEADER}: generation next state checksum hash payload_length units key_length "
-    f"expires_at; ref >> {REF_SHIFT}; page {PAGE_BYTES}; lists {FREE_LISTS_PER_CLASS}; sizes "
+    f"slot {SLOT_HEADER_BYTES}: generation next state checksum hash payload_length units "
+    f"key_length expires_at; ref >> {SLOT_REFERENCE_SHIFT}; page {PAGE_BYTES}; "
+    f"lists {FREE_LISTS_PER_CLASS}; sizes "
     f"{SLOT_SIZES}; "
-    f"line {CACHE_LINE_BYTES}: lock {AFTER_LOCK} then epoch count units, or head"
+    f"line {CACHE_LINE_BYTES}: lock {LOCK_BYTES} then epoch count units, or head"
 )
-_STRIPES: Final = 1_024
+_MAX_LOCK_STRIPES: Final = 1_024
 _MIN_PAGES: Final = 32  # minimum for existing files; new tables get more
 
 
@@ -163,7 +164,7 @@ def compute_table_geometry(capacity: int, bytes_per_record: int) -> tuple[tuple[
     buckets = 64
     while buckets < capacity:
         buckets *= 2
-    stripes = min(_STRIPES, buckets)
+    stripes = min(_MAX_LOCK_STRIPES, buckets)
     stripes_at = HEADER_BYTES
     lists_at = stripes_at + stripes * CACHE_LINE_BYTES
     buckets_at = lists_at + len(SLOT_SIZES) * FREE_LISTS_PER_CLASS * CACHE_LINE_BYTES
@@ -172,7 +173,7 @@ def compute_table_geometry(capacity: int, bytes_per_record: int) -> tuple[tuple[
     pages = max(_MIN_PAGES, (budget - table_at - 4096) // (PAGE_BYTES + 4))
     pages_at = (table_at + pages * 4 + 4095) & ~4095
     size = pages_at + pages * PAGE_BYTES
-    if capacity < 1 or size >> REF_SHIFT > 0xFFFFFFFF:
+    if capacity < 1 or size >> SLOT_REFERENCE_SHIFT > 0xFFFFFFFF:
         raise ShmError(f"a table of {capacity} records of {bytes_per_record} bytes is not possible")
     return (
         (capacity, buckets, stripes, pages, stripes_at, lists_at, table_at, buckets_at, pages_at)
@@ -198,16 +199,16 @@ def write_header(
 ) -> None:
     """Write a new file's header. The magic comes last, so an incomplete file is rejected."""
     arena.put_u32(8, VERSION)
-    arena.put(_KIND, kind.ljust(16, b"\0"))
-    arena.put_u64(_LAYOUT, hash64(layout.encode(), VERSION))
-    arena.put_u64(_FILE_SIZE, arena.size)
-    arena.put_u64(_CREATED_AT, created_at)
-    arena.put_u64(_SEED, seed)
+    arena.put(_FILE_KIND_OFFSET, kind.ljust(16, b"\0"))
+    arena.put_u64(_LAYOUT_HASH_OFFSET, hash64(layout.encode(), VERSION))
+    arena.put_u64(_FILE_SIZE_OFFSET, arena.size)
+    arena.put_u64(_CREATION_TIME_OFFSET, created_at)
+    arena.put_u64(_HASH_SEED_OFFSET, seed)
     for index, word in enumerate(geometry):
-        arena.put_u64(_GEOMETRY + 8 * index, word)
+        arena.put_u64(_GEOMETRY_OFFSET + 8 * index, word)
     set_boot_id(arena, boot_id)
     arena.put(0, MAGIC)
-    arena.put_u64(_CHECKSUM, arena.hash_range(0, _CHECKSUM, VERSION))
+    arena.put_u64(_HEADER_CHECKSUM_OFFSET, arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, VERSION))
 
 
 def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
@@ -217,38 +218,38 @@ def read_header(arena: Arena, kind: bytes, layout: str) -> FileHeader:
         raise ShmError(f"{path} is not a sipherd shared file")
     if arena.u32(8) != VERSION:
         raise ShmError(f"{path} has layout version {arena.u32(8)}, this program needs {VERSION}")
-    if arena.u64(_CHECKSUM) != arena.hash_range(0, _CHECKSUM, VERSION):
+    if arena.u64(_HEADER_CHECKSUM_OFFSET) != arena.hash_range(0, _HEADER_CHECKSUM_OFFSET, VERSION):
         raise ShmError(f"{path} has a damaged header: its checksum is wrong")
-    if arena.copy(_KIND, 16).rstrip(b"\0") != kind:
+    if arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0") != kind:
         raise ShmError(f"{path} is not a {kind.decode()} file")
-    if arena.u64(_LAYOUT) != hash64(layout.encode(), VERSION):
+    if arena.u64(_LAYOUT_HASH_OFFSET) != hash64(layout.encode(), VERSION):
         raise ShmError(f"{path} was written by a program with another record layout")
-    if arena.u64(_FILE_SIZE) != arena.size:
-        raise ShmError(f"{path} has {arena.size} bytes instead of {arena.u64(_FILE_SIZE)}")
-    words = range(_GEOMETRY, _GEOMETRY + 8 * _GEOMETRY_WORDS, 8)
+    if arena.u64(_FILE_SIZE_OFFSET) != arena.size:
+        raise ShmError(f"{path} has {arena.size} bytes instead of {arena.u64(_FILE_SIZE_OFFSET)}")
+    words = range(_GEOMETRY_OFFSET, _GEOMETRY_OFFSET + 8 * _GEOMETRY_WORDS, 8)
     return FileHeader(
         geometry=tuple(arena.u64(word) for word in words),
-        hash_seed=arena.u64(_SEED),
-        created_at=arena.u64(_CREATED_AT),
-        boot_id=arena.copy(_BOOT_ID, _BOOT_ID_BYTES).rstrip(b"\0"),
-        was_closed_cleanly=arena.u32(_CLEAN) == 1,
-        open_count=arena.u32(_EPOCH),
+        hash_seed=arena.u64(_HASH_SEED_OFFSET),
+        created_at=arena.u64(_CREATION_TIME_OFFSET),
+        boot_id=arena.copy(_BOOT_ID_OFFSET, _BOOT_ID_BYTES).rstrip(b"\0"),
+        was_closed_cleanly=arena.u32(_CLEAN_SHUTDOWN_OFFSET) == 1,
+        open_count=arena.u32(_OPEN_COUNT_OFFSET),
     )
 
 
-def raise_if_header_mismatch(arena: Arena, contradicts: bool) -> None:
-    """Raise ShmError for an inconsistent shared file header if `contradicts` is True.
+def raise_if_header_mismatch(arena: Arena, is_mismatch: bool) -> None:
+    """Raise ShmError for an inconsistent shared file header if `is_mismatch` is True.
 
     The calling code passes the result of its own comparison of the header with the file or with
     this program.
     """
-    if contradicts:
+    if is_mismatch:
         raise ShmError(f"{arena.path} has an inconsistent header")
 
 
 def set_boot_id(arena: Arena, boot_id: bytes) -> None:
     """Store the machine's current boot ID in the header."""
-    arena.put(_BOOT_ID, boot_id[:_BOOT_ID_BYTES].ljust(_BOOT_ID_BYTES, b"\0"))
+    arena.put(_BOOT_ID_OFFSET, boot_id[:_BOOT_ID_BYTES].ljust(_BOOT_ID_BYTES, b"\0"))
 
 
 def set_clean_shutdown_flag(arena: Arena, clean: bool) -> None:
@@ -257,6 +258,6 @@ def set_clean_shutdown_flag(arena: Arena, clean: bool) -> None:
     The flag is cleared when the file is opened for use, which also increments the header's count of
     openings.
     """
-    arena.put_u32(_CLEAN, 1 if clean else 0)
+    arena.put_u32(_CLEAN_SHUTDOWN_OFFSET, 1 if clean else 0)
     if not clean:
-        arena.put_u32(_EPOCH, (arena.u32(_EPOCH) + 1) & 0xFFFFFFFF)
+        arena.put_u32(_OPEN_COUNT_OFFSET, (arena.u32(_OPEN_COUNT_OFFSET) + 1) & 0xFFFFFFFF)

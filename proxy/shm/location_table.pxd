@@ -3,7 +3,7 @@ from libc.stdint cimport uint64_t
 
 from proxy.shm.attach cimport FileTable
 
-cdef size_t _LINE, _UNITS_SUM
+cdef size_t _CACHE_LINE_BYTES, _STRIPE_GAUGE_SUM_OFFSET
 cdef uint64_t _TOMBSTONE_UNITS
 
 

@@ -5,16 +5,16 @@ from __future__ import annotations
 from proxy.shm import layout
 from proxy.shm.attach import FileTable
 
-_LINE = layout.CACHE_LINE_BYTES
-_UNITS_SUM = layout.AFTER_LOCK + 8
+_CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
+_STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 _TOMBSTONE_UNITS = layout.TOMBSTONE_UNITS
 
 
 class LocationTable(FileTable):
     """The shared memory table of registrations, keyed by AoR, with expiry in Unix seconds.
 
-    For statistics, each record carries a count called its units. This is its number of live
-    bindings, or `layout.TOMBSTONE_UNITS` if all its bindings were removed.
+    For statistics, each record stores its number of live bindings, or the special value
+    `layout.TOMBSTONE_UNITS` if all its bindings were removed.
     """
 
     KIND = b"location"
@@ -24,8 +24,12 @@ class LocationTable(FileTable):
         """Return the number of AoRs with a live binding and the number of live bindings."""
         users = self.count
         contacts = 0
-        for line in range(self.stripes_at, self.stripes_at + (self.stripe_mask + 1) * _LINE, _LINE):
-            units = self.arena.u64(line + _UNITS_SUM)
+        for line in range(
+            self.stripes_offset,
+            self.stripes_offset + (self.stripe_mask + 1) * _CACHE_LINE_BYTES,
+            _CACHE_LINE_BYTES,
+        ):
+            units = self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET)
             users -= units // _TOMBSTONE_UNITS
             contacts += units % _TOMBSTONE_UNITS
         return users, contacts

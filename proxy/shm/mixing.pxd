@@ -2,7 +2,7 @@ cimport cython
 
 from proxy.shm.packed cimport get_u64
 
-cdef unsigned long long _MASK64, _OFFSET, _PRIME, _MURMUR_C1, _MURMUR_C2
+cdef unsigned long long _MASK64, _FNV_OFFSET_BASIS, _FNV_PRIME, _MURMUR_C1, _MURMUR_C2
 
 cpdef unsigned long long mix64(unsigned long long value) noexcept
 cpdef unsigned long long fnv1a(bytes data, unsigned long long start) except? 0

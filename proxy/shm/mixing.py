@@ -9,8 +9,8 @@ if not cython.compiled:
 
 # Cython would compile a literal over 31 bits to a Python int.
 _MASK64 = 0xFFFFFFFFFFFFFFFF
-_OFFSET = 0xCBF29CE484222325
-_PRIME = 0x100000001B3
+_FNV_OFFSET_BASIS = 0xCBF29CE484222325
+_FNV_PRIME = 0x100000001B3
 _MURMUR_C1 = 0xFF51AFD7ED558CCD
 _MURMUR_C2 = 0xC4CEB9FE1A85EC53
 
@@ -31,9 +31,9 @@ def fnv1a(data: bytes, start: int) -> int:
 
 def fnv1a_slice(p: bytes, at: int, end: int, start: int) -> int:
     """Return the 64-bit FNV-1a hash of `p[at:end]`, with `start` XORed into the offset basis."""
-    value = _OFFSET ^ start
+    value = _FNV_OFFSET_BASIS ^ start
     while at < end:
-        value = (value ^ p[at]) * _PRIME & _MASK64
+        value = (value ^ p[at]) * _FNV_PRIME & _MASK64
         at += 1
     return value
 
@@ -42,7 +42,7 @@ def hash_words(data: bytes, at: int) -> int:
     """Hash `data[at:]` eight bytes at a time, which is faster than FNV for long input."""
     p = data
     end = len(data)
-    value = _OFFSET ^ (end - at)
+    value = _FNV_OFFSET_BASIS ^ (end - at)
     while at + 8 <= end:
         value = (value ^ get_u64(p, at)) * _MURMUR_C1 & _MASK64
         value ^= value >> 32

@@ -5,7 +5,7 @@ from proxy.sip.draft cimport BytesBuilder
 from proxy.sip.grammar cimport slice_equals
 
 cdef bytes ALL_BYTE_VALUES
-cdef BytesBuilder _draft
+cdef BytesBuilder _encode_buffer
 
 @cython.locals(p="const unsigned char *", i=Py_ssize_t, name_end=Py_ssize_t, value_at=Py_ssize_t,
                end=Py_ssize_t)

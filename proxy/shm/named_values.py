@@ -17,7 +17,7 @@ if not cython.compiled:
 
 NameValuePairs = list[tuple[bytes, bytes]]
 ALL_BYTE_VALUES = bytes(range(256))
-_draft = BytesBuilder()
+_encode_buffer = BytesBuilder()
 
 
 def decode_pairs(blob: bytes) -> NameValuePairs:
@@ -55,7 +55,7 @@ def find_pair_value(blob: bytes, name: bytes) -> bytes | None:
 
 def encode_pairs(items: NameValuePairs) -> bytes:
     """Encode (name, value) pairs as a name-value list."""
-    draft = _draft
+    draft = _encode_buffer
     draft.reset()
     for name, value in items:
         if len(name) > 0xFF or len(value) > 0xFFFF:

@@ -15,7 +15,7 @@ from proxy.shm.mixing import fnv1a, mix64
 
 KIND: Final = b"words"
 LAYOUT: Final = "places of name u64, word u64"
-_SLOTS_AT: Final = layout.HEADER_BYTES
+_SLOTS_OFFSET: Final = layout.HEADER_BYTES
 _SLOT_BYTES: Final = 16
 
 
@@ -24,29 +24,29 @@ class NamedSharedIntegers:
 
     def __init__(self, arena: Arena, places: int) -> None:
         self.arena = arena
-        self._slot_offsets = range(_SLOTS_AT, _SLOTS_AT + places * _SLOT_BYTES, _SLOT_BYTES)
+        self._slot_offsets = range(_SLOTS_OFFSET, _SLOTS_OFFSET + places * _SLOT_BYTES, _SLOT_BYTES)
 
     @staticmethod
-    def create(path: str | None, places: int) -> NamedSharedIntegers:
-        """Create an empty table with room for `places` named integers."""
-        arena = layout.allocate_shared_file(path, _SLOTS_AT + places * _SLOT_BYTES)
-        layout.write_header(arena, KIND, LAYOUT, (places,))
-        return NamedSharedIntegers(arena, places)
+    def create(path: str | None, capacity: int) -> NamedSharedIntegers:
+        """Create an empty table with room for `capacity` named integers."""
+        arena = layout.allocate_shared_file(path, _SLOTS_OFFSET + capacity * _SLOT_BYTES)
+        layout.write_header(arena, KIND, LAYOUT, (capacity,))
+        return NamedSharedIntegers(arena, capacity)
 
     @staticmethod
     def from_arena(arena: Arena) -> NamedSharedIntegers:
         """Return the table in an existing mapping, without modifying it."""
         places = layout.read_header(arena, KIND, LAYOUT).geometry[0]
-        layout.raise_if_header_mismatch(arena, arena.size < _SLOTS_AT + places * _SLOT_BYTES)
+        layout.raise_if_header_mismatch(arena, arena.size < _SLOTS_OFFSET + places * _SLOT_BYTES)
         return NamedSharedIntegers(arena, places)
 
-    def word_offsets(self) -> list[int]:
+    def integer_offsets(self) -> list[int]:
         """Return the memory offsets of all integers in the table, even unnamed ones."""
         return [at + 8 for at in self._slot_offsets]
 
     def find_offset(self, name: bytes) -> int:
         """Return the memory offset of the shared integer called `name`, or 0 if there is none."""
-        wanted = _hash_of(name)
+        wanted = _hash_name(name)
         return next((at + 8 for at in self._slot_offsets if self.arena.u64(at) == wanted), 0)
 
     def find_or_allocate(self, name: bytes, in_use: Collection[bytes] = ()) -> int:
@@ -57,7 +57,7 @@ class NamedSharedIntegers:
         """
         arena = self.arena
         while not (found := self.find_offset(name)):
-            wanted, kept = _hash_of(name), {*map(_hash_of, in_use)}
+            wanted, kept = _hash_name(name), {*map(_hash_name, in_use)}
             places = [(arena.u64(at + 8), arena.u64(at), at) for at in self._slot_offsets]
             if all(held != wanted for _, held, _ in places):
                 word, held, at = min(place for place in places if place[1] not in kept)
@@ -66,5 +66,5 @@ class NamedSharedIntegers:
         return found
 
 
-def _hash_of(name: bytes) -> int:
+def _hash_name(name: bytes) -> int:
     return mix64(fnv1a(name, 0)) or 1

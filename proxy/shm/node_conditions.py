@@ -1,4 +1,8 @@
-"""Small facts that one process publishes for the health check, in the table of periodic jobs."""
+"""Status values that one process publishes for the node's health check.
+
+An example is the errno of the CDR file. They are stored in the same shared integers as the state of
+the periodic jobs.
+"""
 
 from __future__ import annotations
 
@@ -7,21 +11,23 @@ from typing import Final
 from proxy.shm.named_words import NamedSharedIntegers
 
 # No job can have these names.
-READS_SUBSCRIBERS: Final = b"@subscribers"  # 1 if workers take passwords from the database
+USES_SUBSCRIBER_DB_KEY: Final = b"@subscribers"  # 1 if workers take passwords from the database
 CDR_FILE_ERRNO: Final = b"@cdr-errno"  # why the CDR file cannot be written; 0 if it can
 # As in wanted_events.py: the low bits belong to the jobs, and the top bit prevents reuse.
-_FIRST_BIT: Final = 16
-_IN_USE: Final = 1 << 62
+_VALUE_SHIFT: Final = 16
+_IN_USE_BIT: Final = 1 << 62
 
 
-def publish_condition(words: NamedSharedIntegers, name: bytes, value: int) -> None:
-    """Store the value of a condition for the other processes of this node."""
-    offset = words.find_or_allocate(name) if value else words.find_offset(name)
+def publish_condition(shared_integers: NamedSharedIntegers, name: bytes, value: int) -> None:
+    """Publish a status value for the health check, such as the CDR file's errno, under `name`."""
+    offset = shared_integers.find_or_allocate(name) if value else shared_integers.find_offset(name)
     if offset:
-        words.arena.compare_swap_u64(offset, words.arena.u64(offset), value << _FIRST_BIT | _IN_USE)
+        shared_integers.arena.compare_swap_u64(
+            offset, shared_integers.arena.u64(offset), value << _VALUE_SHIFT | _IN_USE_BIT
+        )
 
 
-def read_condition(words: NamedSharedIntegers, name: bytes) -> int:
-    """Return the value of a condition, or 0 if none has been published."""
-    offset = words.find_offset(name)
-    return (words.arena.u64(offset) & ~_IN_USE) >> _FIRST_BIT if offset else 0
+def read_condition(shared_integers: NamedSharedIntegers, name: bytes) -> int:
+    """Return the health check status value `name`, or 0 if no process has published it."""
+    offset = shared_integers.find_offset(name)
+    return (shared_integers.arena.u64(offset) & ~_IN_USE_BIT) >> _VALUE_SHIFT if offset else 0

@@ -1,13 +1,11 @@
-"""Digest replay protection: the nonce counts (`highest_nonce_count`) seen for each nonce (RFC 7616
-§3.4).
+"""Digest replay protection: the nonce counts (`nc`) seen for each nonce (RFC 7616 §3.4).
 
 The table has a fixed number of sets, each with a robust lock and ten slots. A nonce belongs to one
 set. When the set is full, its oldest nonce is evicted and the set records that nonce's issue time.
 An unknown nonce that is at least as old is treated as expired, and the phone gets a new one.
 
 If the clock is set back, all new nonces look older than the stored ones, and authentication would
-fail until the clock caught up. Entries that are too far in the future for a valid nonce are
-therefore discarded, and the table's creation time moves back with the clock.
+fail until the clock caught up. Entries more than a minute in the future are therefore discarded.
 
 The file `nonces.table` has a header with its creation time, followed by sets of 512 bytes. A set
 starts with a cache line that holds the lock, the issue time of the newest evicted nonce (u64 ms)
@@ -15,11 +13,10 @@ and the number of nonces evicted while still valid (u64). Ten slots of 40 bytes 
 
 - 0: u64 serial (0: free); stored last for a new nonce and cleared first for an old one
 - 8: u64 issue time in ms
-- 16: u32 highest `highest_nonce_count` used
+- 16: u32 highest `nc` used
 - 20: u32 time of that use, in seconds
-- 24: u64 window: bit n is set if nc - 1 - n was used; all ones while `highest_nonce_count` is being
-  raised
-- 32: u64 hash of the request that used `highest_nonce_count`, to recognise its retransmissions
+- 24: u64 window: bit n is set if nc - 1 - n was used; all ones while `nc` is being raised
+- 32: u64 hash of the request that used that `nc`, to recognise its retransmissions
 
 The stores are ordered so that a crash can only make a nonce look more used than it was. The phone
 is then challenged once more.
@@ -37,33 +34,33 @@ LAYOUT = "set 512: lock forgotten_ms evicted; 10 places 40: serial issued_ms nc 
 SLOTS_PER_SET = 10
 ACCEPTED = 0
 REPLAYED = 1
-FORGOTTEN = 2
+NONCE_TOO_OLD = 2
 ACCEPTED_WITH_EVICTION = 3  # accepted, and a valid nonce of the same set was evicted
 RETRANSMISSION_SECONDS = 32  # RFC 3261 §17: no request is retransmitted for longer than 64*T1
 
-_SETS_AT = layout.HEADER_BYTES
-_SET = 512
-_FORGOTTEN = layout.AFTER_LOCK
-_EVICTED = layout.AFTER_LOCK + 8
-_SLOTS_AT = layout.CACHE_LINE_BYTES
+_NONCE_SETS_OFFSET = layout.HEADER_BYTES
+_NONCE_SET_BYTES = 512
+_EVICTED_ISSUE_TIME_OFFSET = layout.LOCK_BYTES
+_EVICTION_COUNT_OFFSET = layout.LOCK_BYTES + 8
+_SET_SLOTS_OFFSET = layout.CACHE_LINE_BYTES
 _SLOT_BYTES = 40
 _SLOTS_PER_SET = SLOTS_PER_SET
 # Field offsets within a slot.
-_ISSUED = 8
-_NC = 16
-_USED = 20
-_WINDOW = 24  # bit n: nc - 1 - n was seen
-_REQUEST_HASH = 32  # hash of the whole request that used `highest_nonce_count`
-_CREATED_AT = layout.KIND_WORDS_AT  # creation time of the table, in the header
+_ISSUE_TIME_OFFSET = 8
+_HIGHEST_NC_OFFSET = 16
+_LAST_USE_TIME_OFFSET = 20
+_USED_NC_BITMAP_OFFSET = 24  # bit n: nc - 1 - n was seen
+_REQUEST_HASH_OFFSET = 32  # hash of the whole request that used `highest_nonce_count`
+_CREATION_TIME_OFFSET = layout.CUSTOM_HEADER_OFFSET  # creation time of the table, in the header
 _MASK64 = 0xFFFFFFFFFFFFFFFF
 _MASK32 = 0xFFFFFFFF
-_ONE = 1
+_U64_ONE = 1
 _MAX_CLOCK_SKEW_S = 12  # a nonce that a peer node has issued further ahead is rejected as stale
 _NONCE_USE_DELAY_S = 2  # a nonce is usually used within this time after it was issued
 _RETRANSMISSION_SECONDS = RETRANSMISSION_SECONDS
 _ACCEPTED = ACCEPTED
 _REPLAYED = REPLAYED
-_FORGOTTEN_NONCE = FORGOTTEN
+_NONCE_TOO_OLD = NONCE_TOO_OLD
 _ACCEPTED_WITH_EVICTION = ACCEPTED_WITH_EVICTION
 
 
@@ -83,7 +80,7 @@ class NonceTable:
         self.arena = arena
         self.set_mask = sets - 1
         self.lifetime_ms = lifetime_ms
-        self.created_ms = arena.u64(_CREATED_AT)
+        self.created_ms = arena.u64(_CREATION_TIME_OFFSET)
         arena.lock_wait_ns = 2_000_000
 
     @staticmethod
@@ -96,12 +93,12 @@ class NonceTable:
         sets = 1
         while sets * SLOTS_PER_SET < nonces:
             sets *= 2
-        size = _SETS_AT + sets * _SET
+        size = _NONCE_SETS_OFFSET + sets * _NONCE_SET_BYTES
         arena = layout.allocate_shared_file(path, size)
         arena.cache_as_single_pages()
-        arena.put_u64(_CREATED_AT, now_ms)
+        arena.put_u64(_CREATION_TIME_OFFSET, now_ms)
         for index in range(sets):
-            arena.init_lock(_SETS_AT + index * _SET)
+            arena.init_lock(_NONCE_SETS_OFFSET + index * _NONCE_SET_BYTES)
         layout.write_header(arena, KIND, LAYOUT, (sets, lifetime_ms), created_at=now_ms // 1000)
         return NonceTable(arena, sets, lifetime_ms)
 
@@ -110,7 +107,7 @@ class NonceTable:
         """Open an existing nonce table exclusively and reinitialise its locks."""
         table = NonceTable.from_arena(Arena.open_exclusive(path))
         for index in range(table.set_mask + 1):
-            table.arena.init_lock(_SETS_AT + index * _SET)
+            table.arena.init_lock(_NONCE_SETS_OFFSET + index * _NONCE_SET_BYTES)
         return table
 
     @staticmethod
@@ -119,7 +116,10 @@ class NonceTable:
         header = layout.read_header(arena, KIND, LAYOUT)
         sets = header.geometry[0]
         layout.raise_if_header_mismatch(
-            arena, sets < 1 or sets & (sets - 1) != 0 or _SETS_AT + sets * _SET != arena.size
+            arena,
+            sets < 1
+            or sets & (sets - 1) != 0
+            or _NONCE_SETS_OFFSET + sets * _NONCE_SET_BYTES != arena.size,
         )
         return NonceTable(arena, sets, header.geometry[1])
 
@@ -129,17 +129,17 @@ class NonceTable:
         """Record that a request has used a nonce with the nonce count `nc`, to detect replays.
 
         Return `ACCEPTED` on success, or `ACCEPTED_WITH_EVICTION` if success required evicting
-        another nonce. `REPLAYED` means that this count was used before. `FORGOTTEN` means that the
-        nonce is too old for the table to tell, so the phone needs a new one. A retransmission,
+        another nonce. `REPLAYED` means that this count was used before. `NONCE_TOO_OLD` means that
+        the nonce is too old for the table to tell, so the phone needs a new one. A retransmission,
         recognised by `request_hash`, is accepted for 64*T1.
         """
         if issued_ms < self.created_ms and issued_ms < self._checked_created_ms(now_s):
-            return _FORGOTTEN_NONCE
-        set_at = self._set_at(serial)
-        self._acquire(set_at)
+            return _NONCE_TOO_OLD
+        set_at = self._nonce_set_offset(serial)
+        self._lock_nonce_set(set_at)
         try:
             verdict = self._record_use_locked(set_at, serial, issued_ms, nc, request_hash, now_s)
-            if verdict == _FORGOTTEN_NONCE:
+            if verdict == _NONCE_TOO_OLD:
                 self._drop_future_entries(set_at, now_s)
                 return self._record_use_locked(set_at, serial, issued_ms, nc, request_hash, now_s)
             return verdict
@@ -148,14 +148,17 @@ class NonceTable:
 
     def get_usage(self, serial: int) -> NonceUsage | None:
         """Return the usage state of a nonce, or None if it is not in the table."""
-        set_at = self._set_at(serial)
-        self._acquire(set_at)
+        set_at = self._nonce_set_offset(serial)
+        self._lock_nonce_set(set_at)
         try:
-            at = self._find(set_at, serial)
+            at = self._find_nonce_slot(set_at, serial)
             if at == 0:
                 return None
-            issued_ms, window = self.arena.u64(at + _ISSUED), self.arena.u64(at + _WINDOW)
-            return NonceUsage(serial, issued_ms, self.arena.u32(at + _NC), window)
+            issued_ms, window = (
+                self.arena.u64(at + _ISSUE_TIME_OFFSET),
+                self.arena.u64(at + _USED_NC_BITMAP_OFFSET),
+            )
+            return NonceUsage(serial, issued_ms, self.arena.u32(at + _HIGHEST_NC_OFFSET), window)
         finally:
             self.arena.unlock(set_at)
 
@@ -169,7 +172,7 @@ class NonceTable:
         """The number of occupied slots, including those of expired nonces."""
         taken = 0
         for index in range(self.set_mask + 1):
-            first = _SETS_AT + index * _SET + _SLOTS_AT
+            first = _NONCE_SETS_OFFSET + index * _NONCE_SET_BYTES + _SET_SLOTS_OFFSET
             places = range(first, first + SLOTS_PER_SET * _SLOT_BYTES, _SLOT_BYTES)
             taken += sum(self.arena.u64(at) != 0 for at in places)
         return taken
@@ -177,8 +180,12 @@ class NonceTable:
     @property
     def evicted_nonce_count(self) -> int:
         """The number of nonces that were evicted while still valid."""
-        ends = range(_SETS_AT, _SETS_AT + (self.set_mask + 1) * _SET, _SET)
-        return sum(self.arena.u64(at + _EVICTED) for at in ends)
+        ends = range(
+            _NONCE_SETS_OFFSET,
+            _NONCE_SETS_OFFSET + (self.set_mask + 1) * _NONCE_SET_BYTES,
+            _NONCE_SET_BYTES,
+        )
+        return sum(self.arena.u64(at + _EVICTION_COUNT_OFFSET) for at in ends)
 
     def close(self) -> None:
         """Unmap the table."""
@@ -190,23 +197,23 @@ class NonceTable:
         If that time is in the future because the clock was set back, it is moved to just before
         now. Otherwise all new nonces would look older than the table and be rejected.
         """
-        if self.arena.u64(_CREATED_AT) >= (now_s + 1) * 1000:
-            self.arena.put_u64(_CREATED_AT, (now_s - _NONCE_USE_DELAY_S) * 1000)
-        self.created_ms = self.arena.u64(_CREATED_AT)
+        if self.arena.u64(_CREATION_TIME_OFFSET) >= (now_s + 1) * 1000:
+            self.arena.put_u64(_CREATION_TIME_OFFSET, (now_s - _NONCE_USE_DELAY_S) * 1000)
+        self.created_ms = self.arena.u64(_CREATION_TIME_OFFSET)
         return self.created_ms
 
     # -- internals, called with the set's lock held ------------------------------------------------
 
-    def _set_at(self, serial: int) -> int:
-        return _SETS_AT + (serial & self.set_mask) * _SET
+    def _nonce_set_offset(self, serial: int) -> int:
+        return _NONCE_SETS_OFFSET + (serial & self.set_mask) * _NONCE_SET_BYTES
 
-    def _acquire(self, set_at: int) -> int:
+    def _lock_nonce_set(self, set_at: int) -> int:
         if self.arena.lock(set_at):
             self.arena.mark_consistent(set_at)  # no repair needed: a crash can only overcount uses
         return 0
 
-    def _find(self, set_at: int, serial: int) -> int:
-        at = set_at + _SLOTS_AT
+    def _find_nonce_slot(self, set_at: int, serial: int) -> int:
+        at = set_at + _SET_SLOTS_OFFSET
         for _ in range(_SLOTS_PER_SET):
             if self.arena.u64(at) == serial:
                 return at
@@ -216,84 +223,89 @@ class NonceTable:
     def _record_use_locked(
         self, set_at: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
     ) -> int:
-        at = self._find(set_at, serial)
+        at = self._find_nonce_slot(set_at, serial)
         if at == 0:
-            return self._first_use(set_at, serial, issued_ms, nc, request_hash, now_s)
-        last = self.arena.u32(at + _NC)
+            return self._record_first_use(set_at, serial, issued_ms, nc, request_hash, now_s)
+        last = self.arena.u32(at + _HIGHEST_NC_OFFSET)
         if nc > last:
             self._advance_nc(at, last, nc)
         elif nc == last:
-            same = self.arena.u64(at + _REQUEST_HASH) == request_hash
-            in_time = now_s <= self.arena.u32(at + _USED) + _RETRANSMISSION_SECONDS
+            same = self.arena.u64(at + _REQUEST_HASH_OFFSET) == request_hash
+            in_time = now_s <= self.arena.u32(at + _LAST_USE_TIME_OFFSET) + _RETRANSMISSION_SECONDS
             return _ACCEPTED if same and in_time else _REPLAYED
         else:
             behind = last - nc - 1
-            window = self.arena.u64(at + _WINDOW)
+            window = self.arena.u64(at + _USED_NC_BITMAP_OFFSET)
             if behind > 63 or (window >> behind) & 1:
                 return _REPLAYED
-            self.arena.put_u64(at + _WINDOW, window | _ONE << behind)
+            self.arena.put_u64(at + _USED_NC_BITMAP_OFFSET, window | _U64_ONE << behind)
             return _ACCEPTED
-        self.arena.put_u32(at + _USED, now_s & _MASK32)
-        self.arena.put_u64(at + _REQUEST_HASH, request_hash)
+        self.arena.put_u32(at + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
+        self.arena.put_u64(at + _REQUEST_HASH_OFFSET, request_hash)
         return _ACCEPTED
 
-    def _advance_nc(self, at: int, last: int, nc: int) -> int:
+    def _advance_nc(self, at: int, previous_nc: int, nc: int) -> int:
         """Record `nc` as the highest nonce count that has been used with a digest nonce.
 
         If the process crashes midway, all lower counts are left marked as used, so that no replay
         becomes possible.
         """
-        ahead = nc - last
-        window = self.arena.u64(at + _WINDOW)
+        ahead = nc - previous_nc
+        window = self.arena.u64(at + _USED_NC_BITMAP_OFFSET)
         shifted = (window << ahead) & _MASK64 if ahead < 64 else 0
         if ahead <= 64:
-            shifted |= _ONE << (ahead - 1)
-        self.arena.put_u64(at + _REQUEST_HASH, 0)
-        self.arena.put_u64(at + _WINDOW, _MASK64)
-        self.arena.put_u32(at + _NC, nc)
-        self.arena.put_u64(at + _WINDOW, shifted)
+            shifted |= _U64_ONE << (ahead - 1)
+        self.arena.put_u64(at + _REQUEST_HASH_OFFSET, 0)
+        self.arena.put_u64(at + _USED_NC_BITMAP_OFFSET, _MASK64)
+        self.arena.put_u32(at + _HIGHEST_NC_OFFSET, nc)
+        self.arena.put_u64(at + _USED_NC_BITMAP_OFFSET, shifted)
         return 0
 
-    def _first_use(
+    def _record_first_use(
         self, set_at: int, serial: int, issued_ms: int, nc: int, request_hash: int, now_s: int
     ) -> int:
-        if issued_ms <= self.arena.u64(set_at + _FORGOTTEN):
-            return _FORGOTTEN_NONCE
+        if issued_ms <= self.arena.u64(set_at + _EVICTED_ISSUE_TIME_OFFSET):
+            return _NONCE_TOO_OLD
         at = self._free_or_oldest_slot(set_at)
         evicting = self.arena.u64(at) != 0
         if evicting:
-            issued = self.arena.u64(at + _ISSUED)
+            issued = self.arena.u64(at + _ISSUE_TIME_OFFSET)
             if issued >= issued_ms:  # the new nonce would be the one evicted
-                return _FORGOTTEN_NONCE
-            self.arena.put_u64(set_at + _FORGOTTEN, issued)  # always later than the previous value
+                return _NONCE_TOO_OLD
+            self.arena.put_u64(
+                set_at + _EVICTED_ISSUE_TIME_OFFSET, issued
+            )  # always later than the previous value
             self.arena.put_u64(at, 0)  # evicts the old nonce
             evicting = issued + self.lifetime_ms > now_s * 1000  # an expired nonce does not count
             if evicting:
-                self.arena.put_u64(set_at + _EVICTED, self.arena.u64(set_at + _EVICTED) + 1)
-        self.arena.put_u64(at + _ISSUED, issued_ms)
-        self.arena.put_u32(at + _NC, nc)
-        self.arena.put_u32(at + _USED, now_s & _MASK32)
-        self.arena.put_u64(at + _WINDOW, 0)
-        self.arena.put_u64(at + _REQUEST_HASH, request_hash)
+                self.arena.put_u64(
+                    set_at + _EVICTION_COUNT_OFFSET,
+                    self.arena.u64(set_at + _EVICTION_COUNT_OFFSET) + 1,
+                )
+        self.arena.put_u64(at + _ISSUE_TIME_OFFSET, issued_ms)
+        self.arena.put_u32(at + _HIGHEST_NC_OFFSET, nc)
+        self.arena.put_u32(at + _LAST_USE_TIME_OFFSET, now_s & _MASK32)
+        self.arena.put_u64(at + _USED_NC_BITMAP_OFFSET, 0)
+        self.arena.put_u64(at + _REQUEST_HASH_OFFSET, request_hash)
         self.arena.put_u64(at, serial)  # commit point
         return _ACCEPTED_WITH_EVICTION if evicting else _ACCEPTED
 
     def _drop_future_entries(self, set_at: int, now_s: int) -> None:
         latest_ms = (now_s + _MAX_CLOCK_SKEW_S) * 1000
-        if self.arena.u64(set_at + _FORGOTTEN) > latest_ms:
-            self.arena.put_u64(set_at + _FORGOTTEN, 0)
+        if self.arena.u64(set_at + _EVICTED_ISSUE_TIME_OFFSET) > latest_ms:
+            self.arena.put_u64(set_at + _EVICTED_ISSUE_TIME_OFFSET, 0)
         for place in range(_SLOTS_PER_SET):
-            at = set_at + _SLOTS_AT + place * _SLOT_BYTES
-            if self.arena.u64(at + _ISSUED) > latest_ms:
+            at = set_at + _SET_SLOTS_OFFSET + place * _SLOT_BYTES
+            if self.arena.u64(at + _ISSUE_TIME_OFFSET) > latest_ms:
                 self.arena.put_u64(at, 0)
 
     def _free_or_oldest_slot(self, set_at: int) -> int:
         """Return the offset of a free slot in the set, or else of its oldest nonce."""
-        found = at = set_at + _SLOTS_AT
+        found = at = set_at + _SET_SLOTS_OFFSET
         for _ in range(_SLOTS_PER_SET):
             if self.arena.u64(at) == 0:
                 return at
-            if self.arena.u64(at + _ISSUED) < self.arena.u64(found + _ISSUED):
+            if self.arena.u64(at + _ISSUE_TIME_OFFSET) < self.arena.u64(found + _ISSUE_TIME_OFFSET):
                 found = at
             at += _SLOT_BYTES
         return found

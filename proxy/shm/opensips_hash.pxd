@@ -12,4 +12,4 @@ cpdef unsigned int opensips_hash(bytes data) except? 0
 @cython.locals(low="unsigned long long", made=bytearray)
 cpdef bytes opensips_dialog_id(bytes did, bytes call_id, unsigned int size)
 @cython.locals(made=bytearray)
-cpdef bytes shared_dialog_id(bytes did, unsigned int name)
+cpdef bytes shared_dialog_id(bytes did, unsigned int common_id)

@@ -44,15 +44,15 @@ def opensips_dialog_id(did: bytes, call_id: bytes, size: int) -> bytes:
     return frozen_copy(made)
 
 
-def shared_dialog_id(did: bytes, name: int) -> bytes:
+def shared_dialog_id(did: bytes, common_id: int) -> bytes:
     """Return a dialog ID that works on either node if two nodes handle the same INVITE.
 
-    The low 31 bits of `did` are replaced by `name`, a number that is equal on all nodes. The ID
-    then finds the dialog record of either node. An ID that is not in OpenSIPS format is returned
+    The low 31 bits of `did` are replaced by `common_id`, a number that is equal on all nodes. The
+    ID then finds the dialog record of either node. An ID that is not in OpenSIPS format is returned
     unchanged.
     """
     if not did[7] & 0x80:
         return did
     made = bytearray(did)
-    put_u32(made, 0, name & MASK31)
+    put_u32(made, 0, common_id & MASK31)
     return frozen_copy(made)

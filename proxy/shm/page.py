@@ -10,11 +10,11 @@ from proxy.shm.arena import Arena, hash64
 
 KIND: Final = b"page"
 LAYOUT: Final = "u32 turn, u32 length, u64 check | two halves, the text of turn n in half n mod 2"
-SIZE: Final = 65_536
+DEFAULT_FILE_BYTES: Final = 65_536
 
-_SERIAL_AT: Final = layout.HEADER_BYTES
-_BUFFERS_AT: Final = 2 * layout.HEADER_BYTES
-_TRIES: Final = 10
+_CHANGE_SERIAL_OFFSET: Final = layout.HEADER_BYTES
+_BUFFERS_OFFSET: Final = 2 * layout.HEADER_BYTES
+_MAX_READ_ATTEMPTS: Final = 10
 
 
 class SharedByteString:
@@ -25,10 +25,10 @@ class SharedByteString:
 
     def __init__(self, arena: Arena) -> None:
         self.arena = arena
-        self.buffer_bytes = (arena.size - _BUFFERS_AT) // 2
+        self.buffer_bytes = (arena.size - _BUFFERS_OFFSET) // 2
 
     @staticmethod
-    def create(path: str | None = None, size: int = SIZE) -> SharedByteString:
+    def create(path: str | None = None, size: int = DEFAULT_FILE_BYTES) -> SharedByteString:
         """Create an empty shared byte string that can hold slightly less than half of `size` bytes.
 
         It is in anonymous shared memory if `path` is None.
@@ -48,24 +48,24 @@ class SharedByteString:
     @property
     def change_serial(self) -> int:
         """A counter that changes with every write; 0 before the first write."""
-        return self.arena.u32(_SERIAL_AT)
+        return self.arena.u32(_CHANGE_SERIAL_OFFSET)
 
     def write(self, text: bytes) -> None:
         """Replace the text atomically. Only one process may write."""
         if len(text) > self.buffer_bytes - 16:
             raise ShmError(f"a page holds at most {self.buffer_bytes - 16} bytes, not {len(text)}")
-        serial = (self.arena.u32(_SERIAL_AT) + 1) & 0xFFFFFFFF
-        at = _BUFFERS_AT + (serial & 1) * self.buffer_bytes
+        serial = (self.arena.u32(_CHANGE_SERIAL_OFFSET) + 1) & 0xFFFFFFFF
+        at = _BUFFERS_OFFSET + (serial & 1) * self.buffer_bytes
         self.arena.put_u32(at, len(text))
         self.arena.put_u64(at + 8, hash64(text, serial))
         self.arena.put(at + 16, text)
-        self.arena.put_u32(_SERIAL_AT, serial)  # commit point
+        self.arena.put_u32(_CHANGE_SERIAL_OFFSET, serial)  # commit point
 
     def read(self) -> bytes:
         """Return the current text, or b"" before the first write."""
-        for _ in range(_TRIES):
-            serial = self.arena.u32(_SERIAL_AT)
-            at = _BUFFERS_AT + (serial & 1) * self.buffer_bytes
+        for _ in range(_MAX_READ_ATTEMPTS):
+            serial = self.arena.u32(_CHANGE_SERIAL_OFFSET)
+            at = _BUFFERS_OFFSET + (serial & 1) * self.buffer_bytes
             length = self.arena.u32(at)
             if serial and length <= self.buffer_bytes - 16:
                 text = self.arena.copy(at + 16, length)

@@ -38,39 +38,39 @@ from proxy.shm import layout
 KIND: Final = b"pipes"
 
 # Header words.
-LOAD: Final = layout.KIND_WORDS_AT  # u64 CPU load, in hundredths of a percent
-QUEUED_BYTES: Final = LOAD + 8  # u64 bytes waiting in receive queues
-SAMPLED_AT: Final = LOAD + 16  # u64 ms; 0 = never
-GAINS: Final = LOAD + 24  # ki, kp, kd: u64 each, millionths, two's complement
-PIPE_COUNT: Final = LOAD + 48  # u32 number of pipes
-NEXT_FREE_HINT: Final = LOAD + 52  # u32 entry to try first for a new pipe
+CPU_LOAD_OFFSET: Final = layout.CUSTOM_HEADER_OFFSET  # u64 CPU load, in hundredths of a percent
+QUEUED_BYTES_OFFSET: Final = CPU_LOAD_OFFSET + 8  # u64 bytes waiting in receive queues
+SAMPLE_TIME_OFFSET: Final = CPU_LOAD_OFFSET + 16  # u64 ms; 0 = never
+PID_GAINS_OFFSET: Final = CPU_LOAD_OFFSET + 24  # ki, kp, kd: u64 each, millionths, two's complement
+PIPE_COUNT_OFFSET: Final = CPU_LOAD_OFFSET + 48  # u32 number of pipes
+NEXT_FREE_HINT_OFFSET: Final = CPU_LOAD_OFFSET + 52  # u32 entry to try first for a new pipe
 
-LOCK: Final = layout.HEADER_BYTES
+LOCK_OFFSET: Final = layout.HEADER_BYTES
 # u64 each: hash of the name, entry + 1; 0 = never used
-TAGS: Final = LOCK + layout.CACHE_LINE_BYTES
-DELETED_TAG: Final = 0xFFFFFFFF  # in place of entry + 1: deleted, continue the search
+HASH_INDEX_OFFSET: Final = LOCK_OFFSET + layout.CACHE_LINE_BYTES
+DELETED_INDEX_MARKER: Final = 0xFFFFFFFF  # in place of entry + 1: deleted, continue the search
 
 # Field offsets within an entry.
-IN_USE: Final = 0
-NAME_LENGTH: Final = 4
-ALGORITHM: Final = 8
-DROP_RATE: Final = 12  # FEEDBACK: hundredths of a percent
-LIMIT: Final = 16
-USED_AT: Final = 24  # ms
-DECLARED: Final = 32
-PEER_SLOTS_USED: Final = 36  # number of peer slots ever used
-NAME: Final = 40
-OFFERED: Final = NAME + bounds.PIPE_NAME_BYTES  # two slots of (u32 interval, u32 count)
+IN_USE_OFFSET: Final = 0
+NAME_LENGTH_OFFSET: Final = 4
+ALGORITHM_OFFSET: Final = 8
+DROP_RATE_OFFSET: Final = 12  # FEEDBACK: hundredths of a percent
+LIMIT_OFFSET: Final = 16
+LAST_USE_TIME_OFFSET: Final = 24  # ms
+IS_PRECONFIGURED_OFFSET: Final = 32
+PEER_SLOTS_USED_OFFSET: Final = 36  # number of peer slots ever used
+NAME_OFFSET: Final = 40
+OFFERED: Final = NAME_OFFSET + bounds.PIPE_NAME_BYTES  # two slots of (u32 interval, u32 count)
 ADMITTED: Final = OFFERED + 16
-REMOTE: Final = ADMITTED + 16
-REMOTE_BYTES: Final = 24  # u32 node, u64 incarnation, u32 received at in 0.1 s, u32 count
-SLOTS: Final = REMOTE + bounds.MAX_PIPE_NODES * REMOTE_BYTES
+PEER_COUNTS_OFFSET: Final = ADMITTED + 16
+PEER_COUNT_BYTES: Final = 24  # u32 node, u64 incarnation, u32 received at in 0.1 s, u32 count
+TIME_SLOT_COUNTS_OFFSET: Final = PEER_COUNTS_OFFSET + bounds.MAX_PIPE_NODES * PEER_COUNT_BYTES
 
-SPARE_SLOTS: Final = 14
+SPARE_TIME_SLOTS: Final = 14
 LAYOUT: Final = (
     f"entry: in_use name_length algorithm drop_rate limit used_at declared remotes name "
-    f"offered {OFFERED} admitted {ADMITTED} remote {bounds.MAX_PIPE_NODES} x {REMOTE_BYTES} "
-    f"slots {SLOTS}; tags u64; lock {LOCK}"
+    f"offered {OFFERED} admitted {ADMITTED} remote {bounds.MAX_PIPE_NODES} x {PEER_COUNT_BYTES} "
+    f"slots {TIME_SLOT_COUNTS_OFFSET}; tags u64; lock {LOCK_OFFSET}"
 )
 
 
@@ -95,7 +95,7 @@ class PipeTiming(NamedTuple):
         It exceeds the sliding window by a few slots, so that a process that stalled briefly still
         finds its whole window.
         """
-        return self.window_slots + SPARE_SLOTS
+        return self.window_slots + SPARE_TIME_SLOTS
 
 
 class PipeFileGeometry(NamedTuple):
@@ -117,9 +117,9 @@ def compute_pipe_file_geometry(capacity: int, timing: PipeTiming) -> PipeFileGeo
     while tags < 2 * capacity:
         tags *= 2
     stride = (
-        (SLOTS + 8 * timing.ring_slots + layout.CACHE_LINE_BYTES - 1)
+        (TIME_SLOT_COUNTS_OFFSET + 8 * timing.ring_slots + layout.CACHE_LINE_BYTES - 1)
         // layout.CACHE_LINE_BYTES
         * layout.CACHE_LINE_BYTES
     )
-    entries_at = TAGS + 8 * tags
+    entries_at = HASH_INDEX_OFFSET + 8 * tags
     return PipeFileGeometry(capacity, tags, entries_at, stride, entries_at + capacity * stride)

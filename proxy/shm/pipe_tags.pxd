@@ -4,17 +4,17 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from proxy.shm.arena cimport Arena
 
 cdef uint64_t _MASK32
-cdef size_t _NAME_BYTES, _TAGS, _NAME_LENGTH, _NAME
+cdef size_t _NAME_BYTES, _HASH_INDEX_OFFSET, _NAME_LENGTH_OFFSET, _NAME_OFFSET
 
 
 @cython.final
 cdef class PipeHashIndex:
     cdef Arena _arena
-    cdef size_t _capacity, _entries_at, _stride
-    cdef int64_t _mask
-    cdef uint64_t _seed
+    cdef size_t _capacity, _entries_offset, _entry_bytes
+    cdef int64_t _index_mask
+    cdef uint64_t _hash_seed
 
     @cython.locals(passed="int64_t", step="int64_t", at="int64_t", way="int64_t")
-    cpdef int clear_deleted_tags(self, int64_t index) except -1
+    cpdef int clear_deletion_markers(self, int64_t index) except -1
     @cython.locals(number="uint64_t", at="size_t", length="uint32_t", first="int64_t")
     cdef int64_t _probe_length(self, int64_t index) except -1

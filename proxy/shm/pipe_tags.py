@@ -1,4 +1,4 @@
-"""Cleanup of deleted tags in the pipe hash index, which keeps failed lookups short."""
+"""Cleanup of deletion markers in the hash index of rate limit pipes, to keep lookups short."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from proxy.shm.arena import Arena
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _NAME_BYTES = bounds.PIPE_NAME_BYTES
-_TAGS = pipe_layout.TAGS
-_NAME_LENGTH = pipe_layout.NAME_LENGTH
-_NAME = pipe_layout.NAME
+_HASH_INDEX_OFFSET = pipe_layout.HASH_INDEX_OFFSET
+_NAME_LENGTH_OFFSET = pipe_layout.NAME_LENGTH_OFFSET
+_NAME_OFFSET = pipe_layout.NAME_OFFSET
 
 
 class PipeHashIndex:
@@ -19,30 +19,30 @@ class PipeHashIndex:
     def __init__(self, arena: Arena, tags: int, entries_at: int, stride: int, seed: int) -> None:
         self._arena = arena
         self._capacity = (arena.size - entries_at) // stride
-        self._mask = tags - 1
-        self._entries_at = entries_at
-        self._stride = stride
-        self._seed = seed
+        self._index_mask = tags - 1
+        self._entries_offset = entries_at
+        self._entry_bytes = stride
+        self._hash_seed = seed
 
-    def clear_deleted_tags(self, index: int) -> int:
+    def clear_deletion_markers(self, index: int) -> int:
         """Clear the markers of deleted pipes in the hash index, up to position `index`.
 
         This keeps failed lookups short. Markers on the probe path of a live pipe stay, and no entry
         moves, so concurrent lookups still succeed.
         """
         passed = 0  # tags, from `index` backwards, that are on a probe path
-        for step in range(1, self._mask + 1):
-            at = (index + step) & self._mask
-            if self._arena.u64(_TAGS + 8 * at) == 0:
+        for step in range(1, self._index_mask + 1):
+            at = (index + step) & self._index_mask
+            if self._arena.u64(_HASH_INDEX_OFFSET + 8 * at) == 0:
                 break
             passed = max(passed, self._probe_length(at) - step)
-        for step in range(self._mask + 1):
-            at = (index - step) & self._mask
-            if self._arena.u64(_TAGS + 8 * at) == 0:
+        for step in range(self._index_mask + 1):
+            at = (index - step) & self._index_mask
+            if self._arena.u64(_HASH_INDEX_OFFSET + 8 * at) == 0:
                 break
             way = self._probe_length(at)
             if way == 0 and step >= passed:
-                self._arena.put_u64(_TAGS + 8 * at, 0)
+                self._arena.put_u64(_HASH_INDEX_OFFSET + 8 * at, 0)
             passed = max(passed, step + way)
         return 0
 
@@ -51,10 +51,13 @@ class PipeHashIndex:
 
         Return 0 if that position of the hash index holds no rate limit pipe.
         """
-        number = self._arena.u64(_TAGS + 8 * index) & _MASK32
+        number = self._arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
         if not 0 < number <= self._capacity:
             return 0
-        at = self._entries_at + (number - 1) * self._stride
-        length = self._arena.u32(at + _NAME_LENGTH)
-        first = self._arena.hash_range(at + _NAME, min(length, _NAME_BYTES), self._seed) >> 32
-        return ((index - first) & self._mask) + 1
+        at = self._entries_offset + (number - 1) * self._entry_bytes
+        length = self._arena.u32(at + _NAME_LENGTH_OFFSET)
+        first = (
+            self._arena.hash_range(at + _NAME_OFFSET, min(length, _NAME_BYTES), self._hash_seed)
+            >> 32
+        )
+        return ((index - first) & self._index_mask) + 1

@@ -12,7 +12,7 @@ from proxy.shm.pipes import RateLimitTable
 _MASK32: Final = 0xFFFFFFFF
 _MASK64: Final = 0xFFFFFFFFFFFFFFFF
 _MILLION: Final = 1_000_000
-TENTH_MS: Final = 100  # the age of a peer's count is stored in tenths of a second
+MS_PER_TENTH_SECOND: Final = 100  # the age of a peer's count is stored in tenths of a second
 PEER_COUNT_TTL_TENTHS: Final = 100
 
 
@@ -42,17 +42,17 @@ class PipeDump(NamedTuple):
     counts_by_peer: dict[int, int]
 
 
-def _pipe_at(pipes: RateLimitTable, entry: int, now_ms: int) -> PipeSnapshot:
+def _read_pipe_snapshot(pipes: RateLimitTable, entry: int, now_ms: int) -> PipeSnapshot:
     arena = pipes.arena
-    length = min(arena.u32(entry + at.NAME_LENGTH), bounds.PIPE_NAME_BYTES)
-    algorithm = arena.u32(entry + at.ALGORITHM) % len(algorithms.ALGORITHM_NAMES)
+    length = min(arena.u32(entry + at.NAME_LENGTH_OFFSET), bounds.PIPE_NAME_BYTES)
+    algorithm = arena.u32(entry + at.ALGORITHM_OFFSET) % len(algorithms.ALGORITHM_NAMES)
     return PipeSnapshot(
-        arena.copy(entry + at.NAME, length),
+        arena.copy(entry + at.NAME_OFFSET, length),
         algorithm,
-        arena.u64(entry + at.LIMIT),
+        arena.u64(entry + at.LIMIT_OFFSET),
         pipes.recently_admitted_count(entry, algorithm, now_ms),
-        arena.u32(entry + at.DROP_RATE),
-        arena.u32(entry + at.DECLARED) != 0,
+        arena.u32(entry + at.DROP_RATE_OFFSET),
+        arena.u32(entry + at.IS_PRECONFIGURED_OFFSET) != 0,
     )
 
 
@@ -62,9 +62,9 @@ def declare_pipe(
     """Create a preconfigured pipe that never expires; return False if the table is full."""
     entry = pipes.find_or_create_pipe(name, limit, algorithm, now_ms)
     if entry:
-        pipes.arena.put_u32(entry + at.DECLARED, 1)
-        pipes.arena.put_u64(entry + at.LIMIT, limit)
-        pipes.arena.put_u32(entry + at.ALGORITHM, algorithm)
+        pipes.arena.put_u32(entry + at.IS_PRECONFIGURED_OFFSET, 1)
+        pipes.arena.put_u64(entry + at.LIMIT_OFFSET, limit)
+        pipes.arena.put_u32(entry + at.ALGORITHM_OFFSET, algorithm)
     return entry != 0
 
 
@@ -73,16 +73,17 @@ def list_pipes(
 ) -> list[PipeSnapshot]:
     """Return all pipes, or those with one algorithm, sorted by name."""
     return sorted(
-        _pipe_at(pipes, entry, now_ms)
+        _read_pipe_snapshot(pipes, entry, now_ms)
         for entry in pipes.all_pipe_offsets()
-        if algorithm is None or pipes.arena.u32(entry + at.ALGORITHM) == algorithm
+        if algorithm is None or pipes.arena.u32(entry + at.ALGORITHM_OFFSET) == algorithm
     )
 
 
 def has_pipe_with_algorithm(pipes: RateLimitTable, algorithm: int) -> bool:
     """Return True if any pipe uses this algorithm."""
     return any(
-        pipes.arena.u32(entry + at.ALGORITHM) == algorithm for entry in pipes.all_pipe_offsets()
+        pipes.arena.u32(entry + at.ALGORITHM_OFFSET) == algorithm
+        for entry in pipes.all_pipe_offsets()
     )
 
 
@@ -91,11 +92,11 @@ def dump_pipe(pipes: RateLimitTable, name: bytes, now_ms: int) -> PipeDump | Non
     entry = pipes.find_pipe_offset(name)
     if not entry:
         return None
-    pipe = _pipe_at(pipes, entry, now_ms)
+    pipe = _read_pipe_snapshot(pipes, entry, now_ms)
     slots = []
     if pipe.algorithm == algorithms.SBT:
         slots = _window_counts(pipes, entry, now_ms)
-    return PipeDump(pipe, slots, _remote_counts(pipes, entry, now_ms))
+    return PipeDump(pipe, slots, _counts_by_peer(pipes, entry, now_ms))
 
 
 def _window_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> list[int]:
@@ -104,7 +105,7 @@ def _window_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> list[int]:
     newest = now_ms // timing.slot_period
     counts = []
     for epoch in range(newest - timing.window_slots + 1, newest + 1):
-        word = pipes.arena.u64(entry + at.SLOTS + 8 * (epoch % timing.ring_slots))
+        word = pipes.arena.u64(entry + at.TIME_SLOT_COUNTS_OFFSET + 8 * (epoch % timing.ring_slots))
         counts.append(word & _MASK32 if word >> 32 == epoch & _MASK32 else 0)
     return counts
 
@@ -114,43 +115,44 @@ def reset_pipe(pipes: RateLimitTable, name: bytes) -> bool:
     entry = pipes.find_pipe_offset(name)
     if not entry:
         return False
-    for word in range(at.OFFERED, at.REMOTE, 8):
+    for word in range(at.OFFERED, at.PEER_COUNTS_OFFSET, 8):
         pipes.arena.put_u64(entry + word, 0)
     for slot in range(pipes.timing.ring_slots):
-        pipes.arena.put_u64(entry + at.SLOTS + 8 * slot, 0)
+        pipes.arena.put_u64(entry + at.TIME_SLOT_COUNTS_OFFSET + 8 * slot, 0)
     return True
 
 
 # -- load and queues ------------------------------------------------------------------------------
 
 
-def store_load_sample(pipes: RateLimitTable, load: float, waiting: int, now_ms: int) -> None:
+def store_load_sample(pipes: RateLimitTable, load: float, queued_bytes: int, now_ms: int) -> None:
     """Store the load measurements on which the FEEDBACK and NETWORK rate limit algorithms act.
 
-    `load` is the CPU load from 0 to 1, and `waiting` is the number of bytes in the receive queues.
+    `load` is the CPU load from 0 to 1, and `queued_bytes` is the number of bytes in the receive
+    queues.
     """
-    pipes.arena.put_u64(at.LOAD, round(load * 10_000))
-    pipes.arena.put_u64(at.QUEUED_BYTES, waiting)
-    pipes.arena.put_u64(at.SAMPLED_AT, max(now_ms, 1))
+    pipes.arena.put_u64(at.CPU_LOAD_OFFSET, round(load * 10_000))
+    pipes.arena.put_u64(at.QUEUED_BYTES_OFFSET, queued_bytes)
+    pipes.arena.put_u64(at.SAMPLE_TIME_OFFSET, max(now_ms, 1))
 
 
 def get_pid_gains(pipes: RateLimitTable) -> PidGains:
     """Return the gains of the FEEDBACK controller."""
-    words = (pipes.arena.u64(at.GAINS + 8 * place) for place in range(3))
+    words = (pipes.arena.u64(at.PID_GAINS_OFFSET + 8 * place) for place in range(3))
     return PidGains(*((word - (word >> 63 << 64)) / _MILLION for word in words))
 
 
-def set_pid_gains(pipes: RateLimitTable, chosen: PidGains) -> None:
+def set_pid_gains(pipes: RateLimitTable, gains: PidGains) -> None:
     """Set the gains of the FEEDBACK controller for all processes."""
-    for place, gain in enumerate(chosen):
-        pipes.arena.put_u64(at.GAINS + 8 * place, round(gain * _MILLION) & _MASK64)
+    for place, gain in enumerate(gains):
+        pipes.arena.put_u64(at.PID_GAINS_OFFSET + 8 * place, round(gain * _MILLION) & _MASK64)
 
 
 def set_drop_rate(pipes: RateLimitTable, name: bytes, drop_rate: int) -> None:
     """Set the fraction of requests that a FEEDBACK pipe rejects, in hundredths of a percent."""
     entry = pipes.find_pipe_offset(name)
     if entry:
-        pipes.arena.put_u32(entry + at.DROP_RATE, drop_rate)
+        pipes.arena.put_u32(entry + at.DROP_RATE_OFFSET, drop_rate)
 
 
 # -- peer nodes -----------------------------------------------------------------------------------
@@ -163,10 +165,12 @@ def local_pipe_counts(pipes: RateLimitTable, now_ms: int) -> list[tuple[bytes, i
     """
     found = []
     for entry in pipes.active_pipe_offsets(now_ms):
-        count = pipes.recently_admitted_count(entry, pipes.arena.u32(entry + at.ALGORITHM), now_ms)
+        count = pipes.recently_admitted_count(
+            entry, pipes.arena.u32(entry + at.ALGORITHM_OFFSET), now_ms
+        )
         if count:
-            length = min(pipes.arena.u32(entry + at.NAME_LENGTH), bounds.PIPE_NAME_BYTES)
-            found.append((pipes.arena.copy(entry + at.NAME, length), count))
+            length = min(pipes.arena.u32(entry + at.NAME_LENGTH_OFFSET), bounds.PIPE_NAME_BYTES)
+            found.append((pipes.arena.copy(entry + at.NAME_OFFSET, length), count))
     return found
 
 
@@ -190,7 +194,7 @@ def store_peer_count(
     place = _find_peer_slot(pipes, entry, node, now_ms)
     if place < 0:
         return False
-    where = entry + at.REMOTE + place * at.REMOTE_BYTES
+    where = entry + at.PEER_COUNTS_OFFSET + place * at.PEER_COUNT_BYTES
     arena = pipes.arena
     if arena.u32(where) != node or arena.u64(where + 8) != incarnation:
         if arena.u32(where) == node and arena.u64(where + 8) > incarnation:
@@ -198,12 +202,12 @@ def store_peer_count(
         arena.put_u64(where + 16, 0)  # an incomplete slot counts as zero
         arena.put_u32(where, node)
         arena.put_u64(where + 8, incarnation)
-    if arena.u32(entry + at.PEER_SLOTS_USED) <= place:
-        arena.put_u32(entry + at.PEER_SLOTS_USED, place + 1)
-    told_at = now_ms // TENTH_MS & _MASK32
+    if arena.u32(entry + at.PEER_SLOTS_USED_OFFSET) <= place:
+        arena.put_u32(entry + at.PEER_SLOTS_USED_OFFSET, place + 1)
+    told_at = now_ms // MS_PER_TENTH_SECOND & _MASK32
     arena.put_u64(where + 16, told_at << 32 | min(count, _MASK32))
     if count:
-        arena.put_u64(entry + at.USED_AT, now_ms)
+        arena.put_u64(entry + at.LAST_USE_TIME_OFFSET, now_ms)
     return True
 
 
@@ -214,30 +218,31 @@ def _find_peer_slot(pipes: RateLimitTable, entry: int, node: int, now_ms: int) -
     """
     free = -1
     for place in range(bounds.MAX_PIPE_NODES):
-        where = entry + at.REMOTE + place * at.REMOTE_BYTES
+        where = entry + at.PEER_COUNTS_OFFSET + place * at.PEER_COUNT_BYTES
         holder = pipes.arena.u32(where)
         if holder == node:
             return place
-        if holder == 0 or not _is_fresh(pipes.arena.u64(where + 16), now_ms):
+        if holder == 0 or not _is_peer_count_fresh(pipes.arena.u64(where + 16), now_ms):
             free = place
     return free
 
 
-def _is_fresh(word: int, now_ms: int) -> bool:
+def _is_peer_count_fresh(packed_count: int, now_ms: int) -> bool:
     """Return True if the rate limit count received from a peer is at most ten seconds old.
 
-    `word` packs the count and its receive time. `RateLimitTable._peer_count` applies the same rule.
+    `packed_count` packs the count and its receive time. `RateLimitTable._peer_count` applies the
+    same rule.
     """
-    age = now_ms // TENTH_MS - (word >> 32)
-    return word != 0 and age <= PEER_COUNT_TTL_TENTHS
+    age = now_ms // MS_PER_TENTH_SECOND - (packed_count >> 32)
+    return packed_count != 0 and age <= PEER_COUNT_TTL_TENTHS
 
 
-def _remote_counts(pipes: RateLimitTable, entry: int, now_ms: int) -> dict[int, int]:
+def _counts_by_peer(pipes: RateLimitTable, entry: int, now_ms: int) -> dict[int, int]:
     """Return the unexpired counts of peer nodes for a pipe, by node ID."""
     counts = {}
     for place in range(bounds.MAX_PIPE_NODES):
-        where = entry + at.REMOTE + place * at.REMOTE_BYTES
+        where = entry + at.PEER_COUNTS_OFFSET + place * at.PEER_COUNT_BYTES
         word = pipes.arena.u64(where + 16)
-        if _is_fresh(word, now_ms):
+        if _is_peer_count_fresh(word, now_ms):
             counts[pipes.arena.u32(where)] = word & _MASK32
     return counts

@@ -4,16 +4,20 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from proxy.limits.rates cimport sliding_window_count, is_sampled
 from proxy.shm.arena cimport Arena, hash64
 
-cdef uint32_t _TAILDROP, _RED, _SBT, _NETWORK, _SECOND, _EVICTION_SCAN_ENTRIES
+cdef uint32_t _TAILDROP, _RED, _SBT, _NETWORK_ALGORITHM, _SECOND_ALGORITHM, _EVICTION_SCAN_ENTRIES
 cdef Py_ssize_t _NAME_BYTES
-cdef int _TRIES
-cdef size_t _NODES
-cdef uint64_t _MAX_LIMIT, _MASK32, _MAX_EPOCH_SKEW, _STALE_MS, _USED_MS, _REMOTE_TENTHS
-cdef uint64_t _DELETED_TAG
-cdef size_t _LOCK, _TAGS, _QUEUED_BYTES, _SAMPLED_AT, _PIPE_COUNT, _NEXT_FREE_HINT
-cdef size_t _NAME_LENGTH, _ALGORITHM, _DROP_RATE, _LIMIT, _USED_AT, _DECLARED, _PEER_SLOTS_USED
-cdef size_t _NAME
-cdef size_t _OFFERED, _ADMITTED, _REMOTE, _REMOTE_BYTES, _SLOTS
+cdef int _MAX_CAS_ATTEMPTS
+cdef size_t _MAX_PEERS_PER_PIPE
+cdef uint64_t _MAX_LIMIT, _MASK32, _MAX_EPOCH_SKEW, _MAX_SAMPLE_AGE_MS, _LAST_USE_RESOLUTION_MS
+cdef uint64_t _PEER_COUNT_TTL_TENTHS
+cdef uint64_t _DELETED_INDEX_MARKER
+cdef size_t _LOCK_OFFSET, _HASH_INDEX_OFFSET, _QUEUED_BYTES_OFFSET, _SAMPLE_TIME_OFFSET
+cdef size_t _PIPE_COUNT_OFFSET, _NEXT_FREE_HINT_OFFSET
+cdef size_t _NAME_LENGTH_OFFSET, _ALGORITHM_OFFSET, _DROP_RATE_OFFSET, _LIMIT_OFFSET
+cdef size_t _LAST_USE_TIME_OFFSET, _IS_PRECONFIGURED_OFFSET, _PEER_SLOTS_USED_OFFSET
+cdef size_t _NAME_OFFSET
+cdef size_t _OFFERED_COUNTS_OFFSET, _ADMITTED_COUNTS_OFFSET, _PEER_COUNTS_OFFSET, _PEER_COUNT_BYTES
+cdef size_t _TIME_SLOT_COUNTS_OFFSET
 
 
 @cython.final
@@ -22,71 +26,73 @@ cdef class RateLimitTable:
     cdef readonly object timing
     cdef readonly uint32_t capacity
     cdef readonly size_t tags
-    cdef readonly size_t entries_at
+    cdef readonly size_t entries_offset
     cdef readonly size_t stride
     cdef readonly uint64_t seed
-    cdef uint64_t _interval
-    cdef uint64_t _slot_period
-    cdef uint64_t _slots
-    cdef uint64_t _ring
-    cdef uint64_t _window
-    cdef bint _per_interval
+    cdef uint64_t _timer_interval_ms
+    cdef uint64_t _slot_period_ms
+    cdef uint64_t _window_slot_count
+    cdef uint64_t _stored_slot_count
+    cdef uint64_t _count_lifetime_ms
+    cdef bint _is_limit_per_interval
 
     @cython.locals(at="size_t")
     cpdef int check_request(self, bytes name, uint64_t limit, uint32_t algorithm,
                     uint64_t now_ms) except -1
     @cython.locals(most="uint64_t")
     cpdef uint64_t limit_for_interval(self, uint64_t limit) noexcept
-    @cython.locals(epoch="uint64_t", own="size_t")
-    cdef int _check_slots(self, size_t at, uint64_t most, uint32_t algorithm,
+    @cython.locals(epoch="uint64_t", counter_offset="size_t")
+    cdef int _check_sliding_window(self, size_t at, uint64_t limit, uint32_t algorithm,
                           uint64_t now_ms) except -1
     @cython.locals(period="uint64_t", slots="uint64_t", epoch="uint64_t", oldest="uint64_t",
                    before="uint64_t", span="uint64_t")
     cdef uint64_t _count_last_second(self, size_t at, uint64_t now_ms) except? 0
     @cython.locals(epoch="uint64_t")
-    cdef int _check_interval(self, size_t at, uint64_t most, uint64_t now_ms) except -1
+    cdef int _check_taildrop(self, size_t at, uint64_t limit, uint64_t now_ms) except -1
     @cython.locals(number="uint64_t", offered="uint64_t")
-    cdef int _check_red(self, size_t at, uint64_t most, uint64_t now_ms) except -1
+    cdef int _check_red(self, size_t at, uint64_t limit, uint64_t now_ms) except -1
     @cython.locals(number="uint64_t")
-    cdef bint _is_dropped(self, size_t at, uint64_t now_ms) except *
+    cdef bint _should_drop_for_feedback(self, size_t at, uint64_t now_ms) except *
     @cython.locals(sampled_at="uint64_t")
-    cdef bint _has_fresh_sample(self, uint64_t now_ms) except *
+    cdef bint _has_fresh_load_sample(self, uint64_t now_ms) except *
     @cython.locals(oldest="uint64_t", span="uint64_t")
     cpdef uint64_t recently_admitted_count(
         self, size_t at, uint32_t algorithm, uint64_t now_ms
     ) except? 0
     @cython.locals(remotes="uint32_t", taken="uint64_t")
-    cdef uint64_t _remaining_quota(self, size_t at, uint64_t most, uint64_t now_ms) except? 0
+    cdef uint64_t _remaining_quota(self, size_t at, uint64_t limit, uint64_t now_ms) except? 0
     @cython.locals(oldest="uint64_t", total="uint64_t", word="uint64_t", place="size_t")
     cpdef uint64_t _peer_count(self, size_t at, uint64_t now_ms) except? 0
-    cdef uint64_t _increment_interval(self, size_t pair, uint64_t epoch) except? 0
+    cdef uint64_t _increment_interval(self, size_t counters_offset, uint64_t epoch) except? 0
     @cython.locals(epoch="uint64_t", current="uint64_t", previous="uint64_t")
-    cdef uint64_t _sliding_count(self, size_t pair, uint64_t now_ms) except? 0
+    cdef uint64_t _sliding_count(self, size_t counters_offset, uint64_t now_ms) except? 0
     @cython.locals(word="uint64_t")
-    cdef uint64_t _read(self, size_t at, uint64_t epoch) except? 0
+    cdef uint64_t _read_counter(self, size_t at, uint64_t epoch) except? 0
     @cython.locals(word="uint64_t", changed="uint64_t", current="bint", _=int)
-    cdef uint64_t _add(self, size_t at, uint64_t epoch) except? 0
+    cdef uint64_t _increment_counter(self, size_t at, uint64_t epoch) except? 0
     @cython.locals(word="uint64_t", _=int)
     cdef int _undo_increment(self, size_t at, uint64_t epoch) except -1
-    cdef int _touch(self, size_t at, uint64_t limit, uint32_t algorithm, uint64_t now_ms) except -1
+    cdef int _update_pipe_on_use(self, size_t at, uint64_t limit, uint32_t algorithm,
+        uint64_t now_ms) except -1
     @cython.locals(tag="int64_t")
     cpdef size_t find_pipe_offset(self, bytes name) except? 0
     @cython.locals(hashed="uint64_t", mask="size_t", index="size_t", _="size_t", word="uint64_t",
                    at="size_t")
-    cdef int64_t _find_tag(self, bytes name) except? -1
-    cdef size_t _entry(self, size_t number) noexcept
-    cdef bytes _shortened(self, bytes name)
+    cdef int64_t _find_in_hash_index(self, bytes name) except? -1
+    cdef size_t _entry_offset(self, size_t entry_index) noexcept
+    cdef bytes _shorten_pipe_name(self, bytes name)
     @cython.locals(at="size_t", number="int64_t")
     cpdef size_t find_or_create_pipe(self, bytes name, uint64_t limit, uint32_t algorithm,
                       uint64_t now_ms) except? 0
     @cython.locals(at="size_t", hashed="uint64_t", index="size_t", word="uint64_t", tag="uint64_t")
-    cdef size_t _init_entry(self, size_t number, bytes name, uint64_t limit, uint32_t algorithm,
+    cdef size_t _init_entry(self, size_t entry_index, bytes name, uint64_t limit,
+        uint32_t algorithm,
                       uint64_t now_ms) except? 0
     @cython.locals(rover="uint32_t", number="int64_t", step="uint32_t", tried="uint32_t")
-    cdef int64_t _free_entry(self, uint64_t now_ms) except? -1
-    cdef bint _is_idle(self, size_t at, uint64_t now_ms, uint64_t longer) except *
+    cdef int64_t _find_free_entry(self, uint64_t now_ms) except? -1
+    cdef bint _is_idle(self, size_t at, uint64_t now_ms, uint64_t min_idle_ms) except *
     @cython.locals(at="size_t", length="uint32_t", index="int64_t", mask="int64_t")
-    cdef int _remove(self, size_t number) except -1
+    cdef int _remove_pipe(self, size_t entry_index) except -1
     @cython.locals(removed="int", longer="uint64_t", number="size_t")
     cpdef int remove_idle_pipes(self, uint64_t now_ms) except -1
     cdef bint _lock(self) except *

@@ -24,41 +24,42 @@ PIPE_TABLE_FULL = 2
 _TAILDROP = algorithms.TAILDROP
 _RED = algorithms.RED
 _SBT = algorithms.SBT
-_NETWORK = algorithms.NETWORK
-_SECOND = algorithms.SECOND
+_NETWORK_ALGORITHM = algorithms.NETWORK
+_SECOND_ALGORITHM = algorithms.SECOND
 _NAME_BYTES = bounds.PIPE_NAME_BYTES
-_NODES = bounds.MAX_PIPE_NODES
+_MAX_PEERS_PER_PIPE = bounds.MAX_PIPE_NODES
 _MAX_LIMIT = 0xFFFFFFFF
 _MASK32 = 0xFFFFFFFF
 _MAX_EPOCH_SKEW = 1_024  # epochs by which another process's clock may be ahead
-_TRIES = 10_000  # compare-and-swap attempts; each failure means another process succeeded
-_STALE_MS = 5_000  # older load and queue samples are ignored
-_USED_MS = 1_000  # resolution of a pipe's last-use time
-_REMOTE_TENTHS = 100  # lifetime of a peer's count unless it is refreshed
-_SECOND_STEP_MS = 200  # maximum slot length for the SECOND algorithm
+# compare-and-swap attempts; each failure means another process succeeded
+_MAX_CAS_ATTEMPTS = 10_000
+_MAX_SAMPLE_AGE_MS = 5_000  # older load and queue samples are ignored
+_LAST_USE_RESOLUTION_MS = 1_000  # resolution of a pipe's last-use time
+_PEER_COUNT_TTL_TENTHS = 100  # lifetime of a peer's count unless it is refreshed
+_SECOND_ALGORITHM_SLOT_MS = 200  # maximum slot length for the SECOND algorithm
 _EVICTION_SCAN_ENTRIES = 64  # entries examined when searching for one to evict
-_WAIT_NS = 500_000
+_LOCK_TIMEOUT_NS = 500_000
 
-_LOCK = pipe_layout.LOCK
-_TAGS = pipe_layout.TAGS
-_DELETED_TAG = pipe_layout.DELETED_TAG
-_QUEUED_BYTES = pipe_layout.QUEUED_BYTES
-_SAMPLED_AT = pipe_layout.SAMPLED_AT
-_PIPE_COUNT = pipe_layout.PIPE_COUNT
-_NEXT_FREE_HINT = pipe_layout.NEXT_FREE_HINT
-_NAME_LENGTH = pipe_layout.NAME_LENGTH
-_ALGORITHM = pipe_layout.ALGORITHM
-_DROP_RATE = pipe_layout.DROP_RATE
-_LIMIT = pipe_layout.LIMIT
-_USED_AT = pipe_layout.USED_AT
-_DECLARED = pipe_layout.DECLARED
-_PEER_SLOTS_USED = pipe_layout.PEER_SLOTS_USED
-_NAME = pipe_layout.NAME
-_OFFERED = pipe_layout.OFFERED
-_ADMITTED = pipe_layout.ADMITTED
-_REMOTE = pipe_layout.REMOTE
-_REMOTE_BYTES = pipe_layout.REMOTE_BYTES
-_SLOTS = pipe_layout.SLOTS
+_LOCK_OFFSET = pipe_layout.LOCK_OFFSET
+_HASH_INDEX_OFFSET = pipe_layout.HASH_INDEX_OFFSET
+_DELETED_INDEX_MARKER = pipe_layout.DELETED_INDEX_MARKER
+_QUEUED_BYTES_OFFSET = pipe_layout.QUEUED_BYTES_OFFSET
+_SAMPLE_TIME_OFFSET = pipe_layout.SAMPLE_TIME_OFFSET
+_PIPE_COUNT_OFFSET = pipe_layout.PIPE_COUNT_OFFSET
+_NEXT_FREE_HINT_OFFSET = pipe_layout.NEXT_FREE_HINT_OFFSET
+_NAME_LENGTH_OFFSET = pipe_layout.NAME_LENGTH_OFFSET
+_ALGORITHM_OFFSET = pipe_layout.ALGORITHM_OFFSET
+_DROP_RATE_OFFSET = pipe_layout.DROP_RATE_OFFSET
+_LIMIT_OFFSET = pipe_layout.LIMIT_OFFSET
+_LAST_USE_TIME_OFFSET = pipe_layout.LAST_USE_TIME_OFFSET
+_IS_PRECONFIGURED_OFFSET = pipe_layout.IS_PRECONFIGURED_OFFSET
+_PEER_SLOTS_USED_OFFSET = pipe_layout.PEER_SLOTS_USED_OFFSET
+_NAME_OFFSET = pipe_layout.NAME_OFFSET
+_OFFERED_COUNTS_OFFSET = pipe_layout.OFFERED
+_ADMITTED_COUNTS_OFFSET = pipe_layout.ADMITTED
+_PEER_COUNTS_OFFSET = pipe_layout.PEER_COUNTS_OFFSET
+_PEER_COUNT_BYTES = pipe_layout.PEER_COUNT_BYTES
+_TIME_SLOT_COUNTS_OFFSET = pipe_layout.TIME_SLOT_COUNTS_OFFSET
 
 
 class RateLimitTable:
@@ -70,16 +71,18 @@ class RateLimitTable:
         self.timing = timing
         self.capacity = capacity
         self.tags = plan.index_slot_count
-        self.entries_at = plan.entries_offset
+        self.entries_offset = plan.entries_offset
         self.stride = plan.entry_bytes
         self.seed = seed
-        self._interval = timing.timer_interval
-        self._slot_period = timing.slot_period
-        self._slots = timing.window_slots
-        self._ring = timing.ring_slots
-        self._per_interval = timing.limit_per_interval
-        self._window = max(2 * timing.timer_interval, timing.window_size + timing.slot_period)
-        arena.lock_wait_ns = _WAIT_NS
+        self._timer_interval_ms = timing.timer_interval
+        self._slot_period_ms = timing.slot_period
+        self._window_slot_count = timing.window_slots
+        self._stored_slot_count = timing.ring_slots
+        self._is_limit_per_interval = timing.limit_per_interval
+        self._count_lifetime_ms = max(
+            2 * timing.timer_interval, timing.window_size + timing.slot_period
+        )
+        arena.lock_wait_ns = _LOCK_TIMEOUT_NS
 
     @staticmethod
     def create(
@@ -88,7 +91,7 @@ class RateLimitTable:
         """Create an empty pipe table; anonymous shared memory if `path` is None."""
         plan = pipe_layout.compute_pipe_file_geometry(capacity, timing)
         arena = layout.allocate_shared_file(path, plan.file_bytes)
-        arena.init_lock(_LOCK)
+        arena.init_lock(_LOCK_OFFSET)
         words = (capacity, *map(int, timing))
         layout.write_header(arena, pipe_layout.KIND, pipe_layout.LAYOUT, words, seed=seed)
         return RateLimitTable(arena, capacity, timing, seed)
@@ -117,26 +120,26 @@ class RateLimitTable:
             at = self.find_or_create_pipe(name, limit, algorithm, now_ms)
             if at == 0:
                 return PIPE_TABLE_FULL
-        self._touch(at, limit, algorithm, now_ms)
-        if algorithm in (_SBT, _SECOND):
-            return self._check_slots(
+        self._update_pipe_on_use(at, limit, algorithm, now_ms)
+        if algorithm in (_SBT, _SECOND_ALGORITHM):
+            return self._check_sliding_window(
                 at, self._remaining_quota(at, limit, now_ms), algorithm, now_ms
             )
         if algorithm == _TAILDROP:
-            return self._check_interval(
+            return self._check_taildrop(
                 at, self._remaining_quota(at, self.limit_for_interval(limit), now_ms), now_ms
             )
         if algorithm == _RED:
             return self._check_red(
                 at, self._remaining_quota(at, self.limit_for_interval(limit), now_ms), now_ms
             )
-        if self._has_fresh_sample(now_ms):
-            if algorithm == _NETWORK:
-                if self.arena.u64(_QUEUED_BYTES) > limit:
+        if self._has_fresh_load_sample(now_ms):
+            if algorithm == _NETWORK_ALGORITHM:
+                if self.arena.u64(_QUEUED_BYTES_OFFSET) > limit:
                     return REJECTED
-            elif self._is_dropped(at, now_ms):
+            elif self._should_drop_for_feedback(at, now_ms):
                 return REJECTED
-        self._increment_interval(at + _ADMITTED, now_ms // self._interval)
+        self._increment_interval(at + _ADMITTED_COUNTS_OFFSET, now_ms // self._timer_interval_ms)
         return ADMITTED
 
     def limit_for_interval(self, limit: int) -> int:
@@ -145,20 +148,20 @@ class RateLimitTable:
         `limit` is per second, unless the setting `limit_per_interval` makes it per interval
         already.
         """
-        most = limit if self._per_interval else limit * self._interval // 1_000
+        most = limit if self._is_limit_per_interval else limit * self._timer_interval_ms // 1_000
         return most if most < _MAX_LIMIT else _MAX_LIMIT
 
-    def _check_slots(self, at: int, most: int, algorithm: int, now_ms: int) -> int:
-        if self.recently_admitted_count(at, algorithm, now_ms) >= most:
+    def _check_sliding_window(self, at: int, limit: int, algorithm: int, now_ms: int) -> int:
+        if self.recently_admitted_count(at, algorithm, now_ms) >= limit:
             return REJECTED
-        if algorithm == _SECOND:
-            epoch = (now_ms // min(self._slot_period, _SECOND_STEP_MS)) & _MASK32
+        if algorithm == _SECOND_ALGORITHM:
+            epoch = (now_ms // min(self._slot_period_ms, _SECOND_ALGORITHM_SLOT_MS)) & _MASK32
         else:
-            epoch = (now_ms // self._slot_period) & _MASK32
-        own = at + _SLOTS + 8 * (epoch % self._ring)
-        self._add(own, epoch)
-        if self.recently_admitted_count(at, algorithm, now_ms) > most:
-            self._undo_increment(own, epoch)
+            epoch = (now_ms // self._slot_period_ms) & _MASK32
+        counter_offset = at + _TIME_SLOT_COUNTS_OFFSET + 8 * (epoch % self._stored_slot_count)
+        self._increment_counter(counter_offset, epoch)
+        if self.recently_admitted_count(at, algorithm, now_ms) > limit:
+            self._undo_increment(counter_offset, epoch)
             return REJECTED
         return ADMITTED
 
@@ -167,99 +170,115 @@ class RateLimitTable:
 
         The oldest time slot lies only partly within that second, so it is counted in proportion.
         """
-        period = min(self._slot_period, _SECOND_STEP_MS)
+        period = min(self._slot_period_ms, _SECOND_ALGORITHM_SLOT_MS)
         slots = (999 + period) // period
         epoch = now_ms // period
         oldest = (epoch - slots) & _MASK32
-        before = self._read(at + _SLOTS + 8 * (oldest % self._ring), oldest)
+        before = self._read_counter(
+            at + _TIME_SLOT_COUNTS_OFFSET + 8 * (oldest % self._stored_slot_count), oldest
+        )
         if before != 0:
             before = (before * (period - now_ms % period) + period - 1) // period
         span = slots - 1 + _MAX_EPOCH_SKEW
         return before + self.arena.sum_recent_counts(
-            at + _SLOTS, self._ring, (oldest + 1) & _MASK32, span
+            at + _TIME_SLOT_COUNTS_OFFSET, self._stored_slot_count, (oldest + 1) & _MASK32, span
         )
 
-    def _check_interval(self, at: int, most: int, now_ms: int) -> int:
-        epoch = now_ms // self._interval
-        if self._sliding_count(at + _ADMITTED, now_ms) >= most:
+    def _check_taildrop(self, at: int, limit: int, now_ms: int) -> int:
+        epoch = now_ms // self._timer_interval_ms
+        if self._sliding_count(at + _ADMITTED_COUNTS_OFFSET, now_ms) >= limit:
             return REJECTED
-        self._increment_interval(at + _ADMITTED, epoch)
-        if self._sliding_count(at + _ADMITTED, now_ms) > most:
-            self._undo_increment(at + _ADMITTED + 8 * (epoch & 1), epoch & _MASK32)
+        self._increment_interval(at + _ADMITTED_COUNTS_OFFSET, epoch)
+        if self._sliding_count(at + _ADMITTED_COUNTS_OFFSET, now_ms) > limit:
+            self._undo_increment(at + _ADMITTED_COUNTS_OFFSET + 8 * (epoch & 1), epoch & _MASK32)
             return REJECTED
         return ADMITTED
 
-    def _check_red(self, at: int, most: int, now_ms: int) -> int:
-        number = self._increment_interval(at + _OFFERED, now_ms // self._interval)
-        offered = self._sliding_count(at + _OFFERED, now_ms)
-        if offered > most and not is_sampled(number, most, offered):
+    def _check_red(self, at: int, limit: int, now_ms: int) -> int:
+        number = self._increment_interval(
+            at + _OFFERED_COUNTS_OFFSET, now_ms // self._timer_interval_ms
+        )
+        offered = self._sliding_count(at + _OFFERED_COUNTS_OFFSET, now_ms)
+        if offered > limit and not is_sampled(number, limit, offered):
             return REJECTED
-        return self._check_interval(at, most, now_ms)
+        return self._check_taildrop(at, limit, now_ms)
 
-    def _is_dropped(self, at: int, now_ms: int) -> bool:
-        number = self._increment_interval(at + _OFFERED, now_ms // self._interval)
-        return is_sampled(number, self.arena.u32(at + _DROP_RATE), 10_000)
+    def _should_drop_for_feedback(self, at: int, now_ms: int) -> bool:
+        number = self._increment_interval(
+            at + _OFFERED_COUNTS_OFFSET, now_ms // self._timer_interval_ms
+        )
+        return is_sampled(number, self.arena.u32(at + _DROP_RATE_OFFSET), 10_000)
 
-    def _has_fresh_sample(self, now_ms: int) -> bool:
-        sampled_at = self.arena.u64(_SAMPLED_AT)
-        return sampled_at != 0 and now_ms < sampled_at + _STALE_MS
+    def _has_fresh_load_sample(self, now_ms: int) -> bool:
+        sampled_at = self.arena.u64(_SAMPLE_TIME_OFFSET)
+        return sampled_at != 0 and now_ms < sampled_at + _MAX_SAMPLE_AGE_MS
 
     def recently_admitted_count(self, at: int, algorithm: int, now_ms: int) -> int:
         """Return the number of requests this node recently admitted through the pipe at `at`."""
         if algorithm == _SBT:
-            oldest = (now_ms // self._slot_period - self._slots + 1) & _MASK32
-            span = self._slots - 1 + _MAX_EPOCH_SKEW
-            return self.arena.sum_recent_counts(at + _SLOTS, self._ring, oldest, span)
-        if algorithm == _SECOND:
+            oldest = (now_ms // self._slot_period_ms - self._window_slot_count + 1) & _MASK32
+            span = self._window_slot_count - 1 + _MAX_EPOCH_SKEW
+            return self.arena.sum_recent_counts(
+                at + _TIME_SLOT_COUNTS_OFFSET, self._stored_slot_count, oldest, span
+            )
+        if algorithm == _SECOND_ALGORITHM:
             return self._count_last_second(at, now_ms)
-        return self._sliding_count(at + _ADMITTED, now_ms)
+        return self._sliding_count(at + _ADMITTED_COUNTS_OFFSET, now_ms)
 
-    def _remaining_quota(self, at: int, most: int, now_ms: int) -> int:
+    def _remaining_quota(self, at: int, limit: int, now_ms: int) -> int:
         """Return how much of a cluster-wide rate limit is left for this node.
 
-        This is the limit `most` minus the requests that peer nodes have admitted, but at least 0.
+        This is `limit` minus the requests that peer nodes have admitted, but at least 0.
         """
-        remotes = self.arena.u32(at + _PEER_SLOTS_USED)
+        remotes = self.arena.u32(at + _PEER_SLOTS_USED_OFFSET)
         if remotes == 0:
-            return most
+            return limit
         taken = self._peer_count(at, now_ms)
-        return most - taken if taken < most else 0
+        return limit - taken if taken < limit else 0
 
     def _peer_count(self, at: int, now_ms: int) -> int:
         """Return how many requests the peer nodes have recently admitted through a rate limit pipe.
 
         `at` is the offset of the pipe's entry. Expired reports are ignored.
         """
-        oldest = (now_ms // 100 - _REMOTE_TENTHS) & _MASK32
+        oldest = (now_ms // 100 - _PEER_COUNT_TTL_TENTHS) & _MASK32
         total = 0
-        for place in range(_NODES):
-            word = self.arena.u64(at + _REMOTE + place * _REMOTE_BYTES + 16)
-            if word != 0 and ((word >> 32) - oldest) & _MASK32 <= _REMOTE_TENTHS + _MAX_EPOCH_SKEW:
+        for place in range(_MAX_PEERS_PER_PIPE):
+            word = self.arena.u64(at + _PEER_COUNTS_OFFSET + place * _PEER_COUNT_BYTES + 16)
+            if (
+                word != 0
+                and ((word >> 32) - oldest) & _MASK32 <= _PEER_COUNT_TTL_TENTHS + _MAX_EPOCH_SKEW
+            ):
                 total += word & _MASK32
         return total
 
     # -- counting -----------------------------------------------------------------------------
 
-    def _increment_interval(self, pair: int, epoch: int) -> int:
+    def _increment_interval(self, counters_offset: int, epoch: int) -> int:
         """Count a request in a rate limit pipe's current interval and return the new count."""
-        return self._add(pair + 8 * (epoch & 1), epoch & _MASK32)
+        return self._increment_counter(counters_offset + 8 * (epoch & 1), epoch & _MASK32)
 
-    def _sliding_count(self, pair: int, now_ms: int) -> int:
+    def _sliding_count(self, counters_offset: int, now_ms: int) -> int:
         """Estimate a rate limit pipe's request count over the last timer interval.
 
-        `pair` is the offset of the two counters for the current and the previous fixed interval.
+        `counters_offset` is the offset of the two counters for the current and the previous fixed
+        interval.
         """
-        epoch = now_ms // self._interval
-        current = self._read(pair + 8 * (epoch & 1), epoch & _MASK32)
-        previous = self._read(pair + 8 * ((epoch - 1) & 1), (epoch - 1) & _MASK32)
-        return sliding_window_count(previous, current, now_ms % self._interval, self._interval)
+        epoch = now_ms // self._timer_interval_ms
+        current = self._read_counter(counters_offset + 8 * (epoch & 1), epoch & _MASK32)
+        previous = self._read_counter(
+            counters_offset + 8 * ((epoch - 1) & 1), (epoch - 1) & _MASK32
+        )
+        return sliding_window_count(
+            previous, current, now_ms % self._timer_interval_ms, self._timer_interval_ms
+        )
 
-    def _read(self, at: int, epoch: int) -> int:
+    def _read_counter(self, at: int, epoch: int) -> int:
         word = self.arena.u64(at)
         return word & _MASK32 if ((word >> 32) - epoch) & _MASK32 <= _MAX_EPOCH_SKEW else 0
 
-    def _add(self, at: int, epoch: int) -> int:
-        for _ in range(_TRIES):
+    def _increment_counter(self, at: int, epoch: int) -> int:
+        for _ in range(_MAX_CAS_ATTEMPTS):
             word = self.arena.u64(at)
             current = ((word >> 32) - epoch) & _MASK32 <= _MAX_EPOCH_SKEW
             changed = word + 1 if current else (epoch << 32) | 1
@@ -268,7 +287,7 @@ class RateLimitTable:
         raise LockTimeout(f"{self.arena.path}: too many concurrent changes to a counter")
 
     def _undo_increment(self, at: int, epoch: int) -> int:
-        for _ in range(_TRIES):
+        for _ in range(_MAX_CAS_ATTEMPTS):
             word = self.arena.u64(at)
             if word & _MASK32 == 0 or ((word >> 32) - epoch) & _MASK32 > _MAX_EPOCH_SKEW:
                 return 0
@@ -276,14 +295,14 @@ class RateLimitTable:
                 return 0
         return 0  # the extra count expires with its slot
 
-    def _touch(self, at: int, limit: int, algorithm: int, now_ms: int) -> int:
+    def _update_pipe_on_use(self, at: int, limit: int, algorithm: int, now_ms: int) -> int:
         """Update a pipe's limit, algorithm and last-use time, writing only what has changed."""
-        if self.arena.u64(at + _USED_AT) + _USED_MS <= now_ms:
-            self.arena.put_u64(at + _USED_AT, now_ms)
-        if self.arena.u64(at + _LIMIT) != limit:
-            self.arena.put_u64(at + _LIMIT, limit)
-        if self.arena.u32(at + _ALGORITHM) != algorithm:
-            self.arena.put_u32(at + _ALGORITHM, algorithm)
+        if self.arena.u64(at + _LAST_USE_TIME_OFFSET) + _LAST_USE_RESOLUTION_MS <= now_ms:
+            self.arena.put_u64(at + _LAST_USE_TIME_OFFSET, now_ms)
+        if self.arena.u64(at + _LIMIT_OFFSET) != limit:
+            self.arena.put_u64(at + _LIMIT_OFFSET, limit)
+        if self.arena.u32(at + _ALGORITHM_OFFSET) != algorithm:
+            self.arena.put_u32(at + _ALGORITHM_OFFSET, algorithm)
         return 0
 
     # -- lookup, creation and removal ---------------------------------------------------------
@@ -291,119 +310,128 @@ class RateLimitTable:
     def find_pipe_offset(self, name: bytes) -> int:
         """Return the offset of a pipe's entry, or 0 if it does not exist. Takes no lock."""
         if len(name) > _NAME_BYTES:
-            name = self._shortened(name)
-        tag = self._find_tag(name)
-        return 0 if tag < 0 else self._entry((self.arena.u64(_TAGS + 8 * tag) & _MASK32) - 1)
+            name = self._shorten_pipe_name(name)
+        tag = self._find_in_hash_index(name)
+        return (
+            0
+            if tag < 0
+            else self._entry_offset((self.arena.u64(_HASH_INDEX_OFFSET + 8 * tag) & _MASK32) - 1)
+        )
 
-    def _find_tag(self, name: bytes) -> int:
+    def _find_in_hash_index(self, name: bytes) -> int:
         hashed = hash64(name, self.seed)
         mask = self.tags - 1
         index = (hashed >> 32) & mask
         hashed &= _MASK32
         for _ in range(self.tags):
-            word = self.arena.u64(_TAGS + 8 * index)
+            word = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index)
             if word == 0:
                 return -1
             if word >> 32 == hashed and 0 < word & _MASK32 <= self.capacity:
-                at = self._entry((word & _MASK32) - 1)
-                if self.arena.u32(at + _NAME_LENGTH) == len(name) and self.arena.equals(
-                    at + _NAME, name
+                at = self._entry_offset((word & _MASK32) - 1)
+                if self.arena.u32(at + _NAME_LENGTH_OFFSET) == len(name) and self.arena.equals(
+                    at + _NAME_OFFSET, name
                 ):
                     return index
             index = (index + 1) & mask
         return -1
 
-    def _entry(self, number: int) -> int:
-        return self.entries_at + number * self.stride
+    def _entry_offset(self, entry_index: int) -> int:
+        return self.entries_offset + entry_index * self.stride
 
-    def _shortened(self, name: bytes) -> bytes:
+    def _shorten_pipe_name(self, name: bytes) -> bytes:
         # Do not use the table's seed, because peer nodes identify the pipe by this name.
         return name[: _NAME_BYTES - 17] + b"~%016x" % hash64(name, 0)
 
     def find_or_create_pipe(self, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
         """Return the offset of a pipe's entry, creating it if needed; 0 if that fails."""
         if len(name) > _NAME_BYTES:
-            name = self._shortened(name)
+            name = self._shorten_pipe_name(name)
         if not self._lock():
             return 0
         try:
             at = self.find_pipe_offset(name)
             if at == 0:
-                number = self._free_entry(now_ms)
+                number = self._find_free_entry(now_ms)
                 if number >= 0:
                     at = self._init_entry(number, name, limit, algorithm, now_ms)
             return at
         finally:
-            self.arena.unlock(_LOCK)
+            self.arena.unlock(_LOCK_OFFSET)
 
-    def _init_entry(self, number: int, name: bytes, limit: int, algorithm: int, now_ms: int) -> int:
-        at = self._entry(number)
+    def _init_entry(
+        self, entry_index: int, name: bytes, limit: int, algorithm: int, now_ms: int
+    ) -> int:
+        at = self._entry_offset(entry_index)
         self.arena.zero(at, self.stride)
-        self.arena.put_u32(at + _NAME_LENGTH, len(name))
-        self.arena.put(at + _NAME, name)
-        self.arena.put_u64(at + _LIMIT, limit)
-        self.arena.put_u32(at + _ALGORITHM, algorithm)
-        self.arena.put_u64(at + _USED_AT, now_ms)
+        self.arena.put_u32(at + _NAME_LENGTH_OFFSET, len(name))
+        self.arena.put(at + _NAME_OFFSET, name)
+        self.arena.put_u64(at + _LIMIT_OFFSET, limit)
+        self.arena.put_u32(at + _ALGORITHM_OFFSET, algorithm)
+        self.arena.put_u64(at + _LAST_USE_TIME_OFFSET, now_ms)
         self.arena.put_u32(at, 1)
         hashed = hash64(name, self.seed)
         index = (hashed >> 32) & (self.tags - 1)
         while True:
-            word = self.arena.u64(_TAGS + 8 * index)
-            if word == 0 or word & _MASK32 == _DELETED_TAG:
+            word = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index)
+            if word == 0 or word & _MASK32 == _DELETED_INDEX_MARKER:
                 break
             index = (index + 1) & (self.tags - 1)
-        tag = (hashed & _MASK32) << 32 | (number + 1)
-        self.arena.put_u64(_TAGS + 8 * index, tag)  # commit point
-        self.arena.put_u32(_PIPE_COUNT, self.arena.u32(_PIPE_COUNT) + 1)
+        tag = (hashed & _MASK32) << 32 | (entry_index + 1)
+        self.arena.put_u64(_HASH_INDEX_OFFSET + 8 * index, tag)  # commit point
+        self.arena.put_u32(_PIPE_COUNT_OFFSET, self.arena.u32(_PIPE_COUNT_OFFSET) + 1)
         return at
 
-    def _free_entry(self, now_ms: int) -> int:
+    def _find_free_entry(self, now_ms: int) -> int:
         """Return the index of an unused entry for a new rate limit pipe, or -1 if there is none.
 
         If the table is full, an idle pipe is evicted.
         """
-        rover = self.arena.u32(_NEXT_FREE_HINT)
+        rover = self.arena.u32(_NEXT_FREE_HINT_OFFSET)
         number = -1
-        if self.arena.u32(_PIPE_COUNT) >= self.capacity:
+        if self.arena.u32(_PIPE_COUNT_OFFSET) >= self.capacity:
             for step in range(min(_EVICTION_SCAN_ENTRIES, self.capacity)):
                 tried = (rover + step) % self.capacity
-                if self._is_idle(self._entry(tried), now_ms, self._window):
-                    self._remove(tried)
+                if self._is_idle(self._entry_offset(tried), now_ms, self._count_lifetime_ms):
+                    self._remove_pipe(tried)
                     number = tried
                     break
             else:
                 self.arena.put_u32(
-                    _NEXT_FREE_HINT, (rover + _EVICTION_SCAN_ENTRIES) % self.capacity
+                    _NEXT_FREE_HINT_OFFSET, (rover + _EVICTION_SCAN_ENTRIES) % self.capacity
                 )
                 return -1
         else:
             for step in range(self.capacity):
                 tried = (rover + step) % self.capacity
-                if self.arena.u32(self._entry(tried)) == 0:
+                if self.arena.u32(self._entry_offset(tried)) == 0:
                     number = tried
                     break
         if number >= 0:
-            self.arena.put_u32(_NEXT_FREE_HINT, (number + 1) % self.capacity)
+            self.arena.put_u32(_NEXT_FREE_HINT_OFFSET, (number + 1) % self.capacity)
         return number
 
-    def _is_idle(self, at: int, now_ms: int, longer: int) -> bool:
-        if self.arena.u32(at) == 0 or self.arena.u32(at + _DECLARED) != 0:
+    def _is_idle(self, at: int, now_ms: int, min_idle_ms: int) -> bool:
+        if self.arena.u32(at) == 0 or self.arena.u32(at + _IS_PRECONFIGURED_OFFSET) != 0:
             return False
-        return self.arena.u64(at + _USED_AT) + _USED_MS + longer <= now_ms
+        return (
+            self.arena.u64(at + _LAST_USE_TIME_OFFSET) + _LAST_USE_RESOLUTION_MS + min_idle_ms
+            <= now_ms
+        )
 
-    def _remove(self, number: int) -> int:
-        """Remove the pipe in entry `number`. The lock must be held."""
-        at = self._entry(number)
-        length = self.arena.u32(at + _NAME_LENGTH)
-        name = self.arena.copy(at + _NAME, min(length, _NAME_BYTES))
-        index = self._find_tag(name)
+    def _remove_pipe(self, entry_index: int) -> int:
+        """Remove the pipe in entry `entry_index`. The lock must be held."""
+        at = self._entry_offset(entry_index)
+        length = self.arena.u32(at + _NAME_LENGTH_OFFSET)
+        name = self.arena.copy(at + _NAME_OFFSET, min(length, _NAME_BYTES))
+        index = self._find_in_hash_index(name)
         if index >= 0:
-            self.arena.put_u64(_TAGS + 8 * index, _DELETED_TAG)
+            self.arena.put_u64(_HASH_INDEX_OFFSET + 8 * index, _DELETED_INDEX_MARKER)
             PipeHashIndex(
-                self.arena, self.tags, self.entries_at, self.stride, self.seed
-            ).clear_deleted_tags(index)
+                self.arena, self.tags, self.entries_offset, self.stride, self.seed
+            ).clear_deletion_markers(index)
             # a corrupt count may be 0
-            self.arena.put_u32(_PIPE_COUNT, max(self.arena.u32(_PIPE_COUNT), 1) - 1)
+            self.arena.put_u32(_PIPE_COUNT_OFFSET, max(self.arena.u32(_PIPE_COUNT_OFFSET), 1) - 1)
         self.arena.put_u32(at, 0)
         return 0
 
@@ -412,23 +440,23 @@ class RateLimitTable:
         removed = 0
         if not self._lock():  # also repairs the table if the last holder died
             return 0
-        self.arena.unlock(_LOCK)
-        longer = max(self.timing.expire_time, self._window)
+        self.arena.unlock(_LOCK_OFFSET)
+        longer = max(self.timing.expire_time, self._count_lifetime_ms)
         for number in range(self.capacity):
-            if self._is_idle(self._entry(number), now_ms, longer) and self._lock():
+            if self._is_idle(self._entry_offset(number), now_ms, longer) and self._lock():
                 try:
-                    if self._is_idle(self._entry(number), now_ms, longer):
-                        self._remove(number)
+                    if self._is_idle(self._entry_offset(number), now_ms, longer):
+                        self._remove_pipe(number)
                         removed += 1
                 finally:
-                    self.arena.unlock(_LOCK)
+                    self.arena.unlock(_LOCK_OFFSET)
         return removed
 
     def _lock(self) -> bool:
         try:
-            if self.arena.lock(_LOCK):
+            if self.arena.lock(_LOCK_OFFSET):
                 self._repair()
-                self.arena.mark_consistent(_LOCK)
+                self.arena.mark_consistent(_LOCK_OFFSET)
         except LockTimeout:
             return False
         return True
@@ -440,35 +468,38 @@ class RateLimitTable:
         """
         live = 0
         for number in range(self.capacity):
-            self.arena.put_u32(self._entry(number), 0)
+            self.arena.put_u32(self._entry_offset(number), 0)
         for index in range(self.tags):
-            number = self.arena.u64(_TAGS + 8 * index) & _MASK32
+            number = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
             if 0 < number <= self.capacity:
-                self.arena.put_u32(self._entry(number - 1), 1)
+                self.arena.put_u32(self._entry_offset(number - 1), 1)
                 live += 1
-        self.arena.put_u32(_PIPE_COUNT, live)
+        self.arena.put_u32(_PIPE_COUNT_OFFSET, live)
         return 0
 
     def all_pipe_offsets(self) -> list[int]:
         """Return the entry offsets of all pipes."""
         found = []
         for index in range(self.tags):
-            number = self.arena.u64(_TAGS + 8 * index) & _MASK32
+            number = self.arena.u64(_HASH_INDEX_OFFSET + 8 * index) & _MASK32
             if 0 < number <= self.capacity:
-                found.append(self._entry(number - 1))
+                found.append(self._entry_offset(number - 1))
         return found
 
     def active_pipe_offsets(self, now_ms: int) -> list[int]:
         """Return the entry offsets of the pipes that may have admitted requests recently."""
         found = []
         for number in range(self.capacity):
-            at = self._entry(number)
-            used_at = self.arena.u64(at + _USED_AT)
-            if self.arena.u32(at) and used_at + _USED_MS + self._window > now_ms:
+            at = self._entry_offset(number)
+            used_at = self.arena.u64(at + _LAST_USE_TIME_OFFSET)
+            if (
+                self.arena.u32(at)
+                and used_at + _LAST_USE_RESOLUTION_MS + self._count_lifetime_ms > now_ms
+            ):
                 found.append(at)
         return found
 
     @property
     def pipe_count(self) -> int:
         """The number of pipes in the table."""
-        return self.arena.u32(_PIPE_COUNT)
+        return self.arena.u32(_PIPE_COUNT_OFFSET)

@@ -32,7 +32,7 @@ cdef class ProcessTable:
     cdef readonly Arena arena
     cdef readonly uint32_t rows
     cdef readonly uint32_t counter_count
-    cdef readonly size_t matrix_at
+    cdef readonly size_t counter_arrays_offset
     cdef readonly size_t stride
     cdef public ProcessTable extension
 
@@ -42,4 +42,4 @@ cdef class ProcessTable:
     @cython.locals(at="size_t", row="Py_ssize_t", summed="uint64_t", word="uint64_t")
     cpdef int64_t counter_total(self, uint32_t counter) except? -1
     cdef ProcessTable _extension_for(self, uint32_t counter)
-    cdef size_t _row_at(self, uint32_t row) except 0
+    cdef size_t _row_offset(self, uint32_t row) except 0

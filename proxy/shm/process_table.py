@@ -33,18 +33,18 @@ LAYOUT = (
     "base row and rows of u64 counters"
 )
 
-_ROWS_AT = layout.HEADER_BYTES
-_ROW = 128
-_PID = 0
-_STARTS = 4
-_STARTED_AT = 8
-_HEARTBEAT = 16
-_ROLE = 32
+_ROWS_OFFSET = layout.HEADER_BYTES
+_ROW_BYTES = 128
+_PID_OFFSET = 0
+_START_COUNT_OFFSET = 4
+_START_TIME_OFFSET = 8
+_HEARTBEAT_OFFSET = 16
+_ROLE_OFFSET = 32
 _ROLE_BYTES = 24
-_VERSION = 56
+_VERSION_OFFSET = 56
 _VERSION_BYTES = 32
-_FOLDER = 88  # left empty by version 0.1.0
-_FOLDER_BYTES = 40
+_PROGRAM_DIR_OFFSET = 88  # left empty by version 0.1.0
+_PROGRAM_DIR_BYTES = 40
 
 
 class ProcessRow(NamedTuple):
@@ -114,7 +114,7 @@ class ProcessTable:
             // layout.CACHE_LINE_BYTES
             * layout.CACHE_LINE_BYTES
         )
-        self.matrix_at = _ROWS_AT + rows * _ROW
+        self.counter_arrays_offset = _ROWS_OFFSET + rows * _ROW_BYTES
         # holds the counters that do not fit in this file
         self.extension: ProcessTable | None = None
 
@@ -128,7 +128,7 @@ class ProcessTable:
             // layout.CACHE_LINE_BYTES
             * layout.CACHE_LINE_BYTES
         )
-        size = _ROWS_AT + rows * _ROW + (rows + 1) * stride
+        size = _ROWS_OFFSET + rows * _ROW_BYTES + (rows + 1) * stride
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, KIND, LAYOUT, (rows, counters), boot_id=boot_id)
         return ProcessTable(arena, rows, counters)
@@ -144,7 +144,7 @@ class ProcessTable:
         header = layout.read_header(arena, KIND, LAYOUT)
         slots = ProcessTable(arena, header.geometry[0], header.geometry[1])
         layout.raise_if_header_mismatch(
-            arena, slots.matrix_at + (slots.rows + 1) * slots.stride != arena.size
+            arena, slots.counter_arrays_offset + (slots.rows + 1) * slots.stride != arena.size
         )
         return slots
 
@@ -155,52 +155,52 @@ class ProcessTable:
         role: str,
         started_at: int,
         version: str = "",
-        folder: str = "",
+        program_directory: str = "",
     ) -> None:
         """Register a newly started process in its row of the process table.
 
         The row's statistics counters continue from the values of the previous process.
         """
-        at = self._row_at(row)
-        self.set_version(row, version, folder)
+        at = self._row_offset(row)
+        self.set_version(row, version, program_directory)
         name = role.encode()[:_ROLE_BYTES].ljust(_ROLE_BYTES, b"\0")
-        self.arena.put(at + _ROLE, name)
-        self.arena.put_u64(at + _STARTED_AT, started_at)
-        self.arena.put_u64(at + _HEARTBEAT, started_at)
-        self.arena.put_u32(at + _STARTS, self.arena.u32(at + _STARTS) + 1)
-        self.arena.put_u32(at + _PID, pid)
+        self.arena.put(at + _ROLE_OFFSET, name)
+        self.arena.put_u64(at + _START_TIME_OFFSET, started_at)
+        self.arena.put_u64(at + _HEARTBEAT_OFFSET, started_at)
+        self.arena.put_u32(at + _START_COUNT_OFFSET, self.arena.u32(at + _START_COUNT_OFFSET) + 1)
+        self.arena.put_u32(at + _PID_OFFSET, pid)
 
-    def set_version(self, row: int, version: str, folder: str = "") -> None:
+    def set_version(self, row: int, version: str, program_directory: str = "") -> None:
         """Store the program version and directory of a row's process."""
         text = version.encode()[:_VERSION_BYTES].ljust(_VERSION_BYTES, b"\0")
-        place = folder.encode()[-_FOLDER_BYTES:].ljust(_FOLDER_BYTES, b"\0")
-        self.arena.put(self._row_at(row) + _VERSION, text + place)
+        place = program_directory.encode()[-_PROGRAM_DIR_BYTES:].ljust(_PROGRAM_DIR_BYTES, b"\0")
+        self.arena.put(self._row_offset(row) + _VERSION_OFFSET, text + place)
 
     def release_row(self, row: int) -> None:
         """Mark a row as free after its process has exited."""
-        self.arena.put_u32(self._row_at(row) + _PID, 0)
+        self.arena.put_u32(self._row_offset(row) + _PID_OFFSET, 0)
 
     def record_heartbeat(self, row: int, now: int) -> int:
         """Record that the row's process was alive at `now`."""
-        at = self._row_at(row)
-        self.arena.put_u64(at + _HEARTBEAT, now)
+        at = self._row_offset(row)
+        self.arena.put_u64(at + _HEARTBEAT_OFFSET, now)
         return 0
 
     def read_row(self, row: int) -> ProcessRow:
         """Return a snapshot of one row."""
-        at = self._row_at(row)
+        at = self._row_offset(row)
         return ProcessRow(
             row=row,
-            pid=self.arena.u32(at + _PID),
-            role=self._text(at + _ROLE, _ROLE_BYTES),
-            started_at=self.arena.u64(at + _STARTED_AT),
-            last_heartbeat_at=self.arena.u64(at + _HEARTBEAT),
-            start_count=self.arena.u32(at + _STARTS),
-            version=self._text(at + _VERSION, _VERSION_BYTES),
-            program_directory=self._text(at + _FOLDER, _FOLDER_BYTES),
+            pid=self.arena.u32(at + _PID_OFFSET),
+            role=self._read_string(at + _ROLE_OFFSET, _ROLE_BYTES),
+            started_at=self.arena.u64(at + _START_TIME_OFFSET),
+            last_heartbeat_at=self.arena.u64(at + _HEARTBEAT_OFFSET),
+            start_count=self.arena.u32(at + _START_COUNT_OFFSET),
+            version=self._read_string(at + _VERSION_OFFSET, _VERSION_BYTES),
+            program_directory=self._read_string(at + _PROGRAM_DIR_OFFSET, _PROGRAM_DIR_BYTES),
         )
 
-    def _text(self, at: int, length: int) -> str:
+    def _read_string(self, at: int, length: int) -> str:
         return self.arena.copy(at, length).rstrip(b"\0").decode("utf-8", "replace")
 
     def occupied_rows(self) -> list[ProcessRow]:
@@ -209,7 +209,9 @@ class ProcessTable:
 
     def pids(self) -> dict[int, int]:
         """Return the PID of each occupied row. Cheap enough to call every second."""
-        held = {row: self.arena.u32(self._row_at(row) + _PID) for row in range(self.rows)}
+        held = {
+            row: self.arena.u32(self._row_offset(row) + _PID_OFFSET) for row in range(self.rows)
+        }
         return {row: pid for row, pid in held.items() if pid}
 
     def counters(self, row: int) -> Counters:
@@ -217,9 +219,9 @@ class ProcessTable:
 
         Only the process that holds the row may change them.
         """
-        self._row_at(row)
+        self._row_offset(row)
         further = None if self.extension is None else self.extension.counters(row)
-        at = self.matrix_at + (row + 1) * self.stride
+        at = self.counter_arrays_offset + (row + 1) * self.stride
         return Counters(self.arena, at, self.counter_count, further)
 
     @property
@@ -231,7 +233,7 @@ class ProcessTable:
         """Return the sum of a counter over all rows since its last reset."""
         if counter >= self.counter_count:
             return self._extension_for(counter).counter_total(counter - self.counter_count)
-        at = self.matrix_at + 8 * counter
+        at = self.counter_arrays_offset + 8 * counter
         summed = 0
         for row in range(self.rows):
             word = self.arena.u64(at + (row + 1) * self.stride)
@@ -252,7 +254,7 @@ class ProcessTable:
         if counter >= self.counter_count:
             self._extension_for(counter).reset_counter(counter - self.counter_count)
             return
-        at = self.matrix_at + 8 * counter
+        at = self.counter_arrays_offset + 8 * counter
         self.arena.add_u64(at, self.counter_total(counter))
 
     def _extension_for(self, counter: int) -> ProcessTable:
@@ -260,7 +262,7 @@ class ProcessTable:
             raise ShmError(f"there is no counter {counter}")
         return self.extension
 
-    def _row_at(self, row: int) -> int:
+    def _row_offset(self, row: int) -> int:
         if row >= self.rows:
             raise ShmError(f"there is no process row {row}")
-        return _ROWS_AT + row * _ROW
+        return _ROWS_OFFSET + row * _ROW_BYTES

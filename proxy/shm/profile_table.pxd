@@ -4,12 +4,15 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 from proxy.shm.arena cimport Arena, hash64
 
 cdef uint64_t _MASK32
-cdef size_t _LINE, _STRIPES, _STRIPES_AT, _INDEX_AT, _OP, _OP_GROUP, _OP_MEMBER, _OP_BEFORE
-cdef uint32_t _JOIN, _LEAVE, _CLAIM
-cdef size_t _GROUP, _GENERATION, _COUNT, _KEY_LENGTH, _KEY, _REMOTES, _REMOTE
+cdef size_t _CACHE_LINE_BYTES, _LOCK_STRIPE_COUNT, _LOCK_STRIPES_OFFSET, _GROUP_INDEX_OFFSET
+cdef size_t _INTENT_OP_OFFSET, _INTENT_GROUP_OFFSET, _INTENT_MEMBER_OFFSET, _INTENT_OLD_COUNT_OFFSET
+cdef uint32_t _OP_ADD_DIALOG, _OP_REMOVE_DIALOG, _SLOT_RESERVED_BIT
+cdef size_t _GROUP_BYTES, _GROUP_GENERATION_OFFSET, _DIALOG_COUNT_OFFSET, _KEY_LENGTH_OFFSET
+cdef size_t _PROFILE_KEY_OFFSET, _PEER_COUNTS_OFFSET, _PEER_COUNT_BYTES
 cdef Py_ssize_t _KEY_BYTES
-cdef size_t _MEMBER, _OWNER, _JOINED_AT, _DIALOG_HASH, _DID
-cdef uint32_t _GROUP_WINDOW, _MEMBER_WINDOW
+cdef size_t _MEMBER_SLOT_BYTES, _MEMBER_GROUP_OFFSET, _JOIN_TIME_OFFSET, _DIALOG_HASH_OFFSET
+cdef size_t _DIALOG_ID_OFFSET
+cdef uint32_t _MAX_GROUP_PROBES, _MAX_MEMBER_PROBES
 cdef uint64_t _SCAN_SLOTS_PER_MEMBER
 
 
@@ -18,7 +21,7 @@ cdef class ProfileTable:
     cdef readonly Arena arena
     cdef readonly uint32_t groups, members
     cdef readonly uint64_t seed
-    cdef readonly size_t groups_at, members_at
+    cdef readonly size_t groups_offset, members_offset
 
     @cython.locals(hash32=uint32_t, stripe_at=size_t, group=int64_t, group_at=size_t,
                    count=uint32_t, member=int64_t, member_at=size_t)
@@ -54,14 +57,14 @@ cdef class ProfileTable:
     cpdef bint _free_group_if_empty(self, uint32_t group, uint64_t now) except -1
     cpdef uint32_t hash_group_key(self, bytes key) except 0
     @cython.locals(at=size_t)
-    cdef size_t _acquire(self, uint32_t hash32) except 0
+    cdef size_t _lock_stripe(self, uint32_t hash32) except 0
     @cython.locals(op=uint32_t, group=uint32_t, before=uint32_t, at=size_t, owner=uint32_t,
                    is_member=bint, count=uint32_t)
-    cdef int _repair(self, size_t stripe_at) except -1
+    cdef int _repair_stripe(self, size_t stripe_at) except -1
     cdef int _write_intent(self, size_t stripe_at, uint32_t op, uint32_t group, uint32_t member,
-                   uint32_t before) except -1
+                   uint32_t old_count) except -1
     @cython.locals(group_at=size_t, count=uint32_t)
-    cdef int _remove(self, size_t stripe_at, uint32_t group, uint32_t member,
+    cdef int _remove_member_locked(self, size_t stripe_at, uint32_t group, uint32_t member,
                      uint64_t now) except -1
     @cython.locals(group=int64_t, found=list, member=uint32_t, at=size_t)
     cdef list _member_offsets(self, bytes key)
@@ -80,7 +83,7 @@ cdef class ProfileTable:
     @cython.locals(free=size_t, at=size_t)
     cdef size_t _find_peer_slot(self, size_t group_at, uint32_t node, uint64_t now) except? 0
     @cython.locals(length=Py_ssize_t)
-    cdef bytes _key_of(self, size_t group_at)
+    cdef bytes _read_profile_key(self, size_t group_at)
 
 
-cdef uint32_t _power_of_two(long long least) except 0
+cdef uint32_t _round_up_to_power_of_two(long long minimum) except 0

@@ -16,40 +16,40 @@ from proxy.shm.arena import Arena, hash64
 KIND = b"profiles"
 LAYOUT = "stripe 64: lock op group member before; index 4; group 256: count key remotes; member 32"
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_LINE = layout.CACHE_LINE_BYTES
-_STRIPES = 256
-_STRIPES_AT = layout.HEADER_BYTES
-_INDEX_AT = _STRIPES_AT + _STRIPES * layout.CACHE_LINE_BYTES
+_CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
+_LOCK_STRIPE_COUNT = 256
+_LOCK_STRIPES_OFFSET = layout.HEADER_BYTES
+_GROUP_INDEX_OFFSET = _LOCK_STRIPES_OFFSET + _LOCK_STRIPE_COUNT * layout.CACHE_LINE_BYTES
 # The lock holder's intent record, stored after the stripe's lock.
-_OP = layout.AFTER_LOCK
-_OP_GROUP = layout.AFTER_LOCK + 4
-_OP_MEMBER = layout.AFTER_LOCK + 8
-_OP_BEFORE = layout.AFTER_LOCK + 12
-_JOIN, _LEAVE = 1, 2
+_INTENT_OP_OFFSET = layout.LOCK_BYTES
+_INTENT_GROUP_OFFSET = layout.LOCK_BYTES + 4
+_INTENT_MEMBER_OFFSET = layout.LOCK_BYTES + 8
+_INTENT_OLD_COUNT_OFFSET = layout.LOCK_BYTES + 12
+_OP_ADD_DIALOG, _OP_REMOVE_DIALOG = 1, 2
 # Layout of a group: its key and the counts reported by peer nodes.
-_GROUP = 256
-_GENERATION = 0
-_COUNT = 4
-_KEY_LENGTH = 8
-_KEY = 16
-_REMOTES = 144
-_REMOTE = 16
+_GROUP_BYTES = 256
+_GROUP_GENERATION_OFFSET = 0
+_DIALOG_COUNT_OFFSET = 4
+_KEY_LENGTH_OFFSET = 8
+_PROFILE_KEY_OFFSET = 16
+_PEER_COUNTS_OFFSET = 144
+_PEER_COUNT_BYTES = 16
 _KEY_BYTES = bounds.PROFILE_KEY_BYTES
-_MEMBER = 32  # size of a member slot
-_OWNER = 0
-_JOINED_AT = 4
-_DIALOG_HASH = 8
-_DID = 16
-_CLAIM = 0x80000000
-_GROUP_WINDOW = 256  # slots probed for a group, starting at its hash
-_MEMBER_WINDOW = 128
+_MEMBER_SLOT_BYTES = 32  # size of a member slot
+_MEMBER_GROUP_OFFSET = 0
+_JOIN_TIME_OFFSET = 4
+_DIALOG_HASH_OFFSET = 8
+_DIALOG_ID_OFFSET = 16
+_SLOT_RESERVED_BIT = 0x80000000
+_MAX_GROUP_PROBES = 256  # slots probed for a group, starting at its hash
+_MAX_MEMBER_PROBES = 128
 _SCAN_SLOTS_PER_MEMBER = 50  # slots that `scan_members` scans per requested member
 NO_GROUP = -1
 # Exported for `ProfileCountTracker`, which scans all groups.
-INDEX_AT = _INDEX_AT
-GROUP_BYTES = _GROUP
-GENERATION_AT = _GENERATION
-COUNT_AT = _COUNT
+GROUP_INDEX_OFFSET = _GROUP_INDEX_OFFSET
+GROUP_BYTES = _GROUP_BYTES
+GROUP_GENERATION_OFFSET = _GROUP_GENERATION_OFFSET
+DIALOG_COUNT_OFFSET = _DIALOG_COUNT_OFFSET
 
 
 class ProfileTable:
@@ -64,19 +64,19 @@ class ProfileTable:
         self.groups = groups
         self.members = members
         self.seed = seed
-        self.groups_at = _INDEX_AT + 4 * groups
-        self.members_at = self.groups_at + _GROUP * groups
+        self.groups_offset = _GROUP_INDEX_OFFSET + 4 * groups
+        self.members_offset = self.groups_offset + _GROUP_BYTES * groups
 
     @staticmethod
     def create(path: str | None, groups: int, members: int, *, seed: int = 0) -> ProfileTable:
         """Create an empty table, rounding the sizes up; anonymous if `path` is None."""
-        groups = _power_of_two(max(groups, _GROUP_WINDOW))
-        members = _power_of_two(max(members, _MEMBER_WINDOW))
-        size = _INDEX_AT + groups * (4 + _GROUP) + members * _MEMBER
+        groups = _round_up_to_power_of_two(max(groups, _MAX_GROUP_PROBES))
+        members = _round_up_to_power_of_two(max(members, _MAX_MEMBER_PROBES))
+        size = _GROUP_INDEX_OFFSET + groups * (4 + _GROUP_BYTES) + members * _MEMBER_SLOT_BYTES
         arena = layout.allocate_shared_file(path, size)
         arena.cache_as_single_pages()
-        for stripe in range(_STRIPES):
-            arena.init_lock(_STRIPES_AT + stripe * _LINE)
+        for stripe in range(_LOCK_STRIPE_COUNT):
+            arena.init_lock(_LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES)
         layout.write_header(arena, KIND, LAYOUT, (groups, members), seed=seed)
         return ProfileTable(arena, groups, members, seed)
 
@@ -86,7 +86,9 @@ class ProfileTable:
         header = layout.read_header(arena, KIND, LAYOUT)
         groups, members = header.geometry[:2]
         layout.raise_if_header_mismatch(
-            arena, _INDEX_AT + groups * (4 + _GROUP) + members * _MEMBER != arena.size
+            arena,
+            _GROUP_INDEX_OFFSET + groups * (4 + _GROUP_BYTES) + members * _MEMBER_SLOT_BYTES
+            != arena.size,
         )
         return ProfileTable(arena, groups, members, header.hash_seed)
 
@@ -108,26 +110,26 @@ class ProfileTable:
         TableFull and LockTimeout leave the table unchanged.
         """
         hash32 = self.hash_group_key(key)
-        stripe_at = self._acquire(hash32)
+        stripe_at = self._lock_stripe(hash32)
         try:
             group = self._find_group(key, hash32)
             if group < 0:
                 group = self._create_group(key, hash32)
             elif may_be_member and self._find_member(group, did) >= 0:
                 return True
-            group_at = self.groups_at + group * _GROUP
-            count = self.arena.u32(group_at + _COUNT)
+            group_at = self.groups_offset + group * _GROUP_BYTES
+            count = self.arena.u32(group_at + _DIALOG_COUNT_OFFSET)
             if 0 < limit <= count + self._peer_count(group_at, now):
                 return False
             member = self._claim_member_slot(group, did)
-            member_at = self.members_at + member * _MEMBER
-            self._write_intent(stripe_at, _JOIN, group, member, count)
-            self.arena.put_u32(member_at + _JOINED_AT, now & _MASK32)
-            self.arena.put_u32(member_at + _DIALOG_HASH, dialog_hash)
-            self.arena.put(member_at + _DID, did)
-            self.arena.put_u32(member_at + _OWNER, group + 1)  # commit point
-            self.arena.put_u32(group_at + _COUNT, count + 1)
-            self.arena.put_u32(stripe_at + _OP, 0)
+            member_at = self.members_offset + member * _MEMBER_SLOT_BYTES
+            self._write_intent(stripe_at, _OP_ADD_DIALOG, group, member, count)
+            self.arena.put_u32(member_at + _JOIN_TIME_OFFSET, now & _MASK32)
+            self.arena.put_u32(member_at + _DIALOG_HASH_OFFSET, dialog_hash)
+            self.arena.put(member_at + _DIALOG_ID_OFFSET, did)
+            self.arena.put_u32(member_at + _MEMBER_GROUP_OFFSET, group + 1)  # commit point
+            self.arena.put_u32(group_at + _DIALOG_COUNT_OFFSET, count + 1)
+            self.arena.put_u32(stripe_at + _INTENT_OP_OFFSET, 0)
             return True
         finally:
             self.arena.unlock(stripe_at)
@@ -135,7 +137,7 @@ class ProfileTable:
     def remove_member(self, key: bytes, did: bytes, now: int) -> bool:
         """Remove a dialog from one profile value (`key`); return False if it was not in it."""
         hash32 = self.hash_group_key(key)
-        stripe_at = self._acquire(hash32)
+        stripe_at = self._lock_stripe(hash32)
         try:
             group = self._find_group(key, hash32)
             if group < 0:
@@ -143,7 +145,7 @@ class ProfileTable:
             member = self._find_member(group, did)
             if member < 0:
                 return False
-            self._remove(stripe_at, group, member, now)
+            self._remove_member_locked(stripe_at, group, member, now)
             return True
         finally:
             self.arena.unlock(stripe_at)
@@ -157,14 +159,14 @@ class ProfileTable:
         another peer's count.
         """
         hash32 = self.hash_group_key(key)
-        stripe_at = self._acquire(hash32)
+        stripe_at = self._lock_stripe(hash32)
         try:
             group = self._find_group(key, hash32)
             if group < 0:
                 if count == 0:
                     return True
                 group = self._create_group(key, hash32)
-            at = self._find_peer_slot(self.groups_at + group * _GROUP, node, now)
+            at = self._find_peer_slot(self.groups_offset + group * _GROUP_BYTES, node, now)
             if at == 0:
                 return False
             if self.arena.u32(at) == node and self.arena.u32(at + 4) > incarnation:
@@ -190,11 +192,11 @@ class ProfileTable:
             group = self._find_group(key, hash32)
             if group < 0:
                 return 0
-            group_at = self.groups_at + group * _GROUP
-            generation = self.arena.u32(group_at + _GENERATION)
-            size = self.arena.u32(group_at + _COUNT) + self._peer_count(group_at, now)
+            group_at = self.groups_offset + group * _GROUP_BYTES
+            generation = self.arena.u32(group_at + _GROUP_GENERATION_OFFSET)
+            size = self.arena.u32(group_at + _DIALOG_COUNT_OFFSET) + self._peer_count(group_at, now)
             if self._find_group(key, hash32) == group and self.arena.is_unchanged(
-                group_at + _GENERATION, generation
+                group_at + _GROUP_GENERATION_OFFSET, generation
             ):
                 return size
 
@@ -210,7 +212,7 @@ class ProfileTable:
 
         Return b"" while that entry is still being created.
         """
-        return self._key_of(self.groups_at + group * _GROUP)
+        return self._read_profile_key(self.groups_offset + group * _GROUP_BYTES)
 
     def counts_by_prefix(self, prefix: bytes, now: int) -> list[tuple[bytes, int, int]]:
         """Return the dialog counts of every profile value whose key starts with `prefix`.
@@ -219,22 +221,22 @@ class ProfileTable:
         """
         found: list[tuple[bytes, int, int]] = []
         for group in range(self.groups):
-            if self.arena.u32(_INDEX_AT + 4 * group) == 0:
+            if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) == 0:
                 continue
-            group_at = self.groups_at + group * _GROUP
-            key = self._key_of(group_at)
+            group_at = self.groups_offset + group * _GROUP_BYTES
+            key = self._read_profile_key(group_at)
             if key and key.startswith(prefix):
-                count = self.arena.u32(group_at + _COUNT)
+                count = self.arena.u32(group_at + _DIALOG_COUNT_OFFSET)
                 found.append((key, count, self._peer_count(group_at, now)))
         return found
 
     def list_members(self, key: bytes) -> list[bytes]:
         """Return the IDs of this node's dialogs in a dialog profile with one value (`key`)."""
-        return [self.arena.copy(at + _DID, 16) for at in self._member_offsets(key)]
+        return [self.arena.copy(at + _DIALOG_ID_OFFSET, 16) for at in self._member_offsets(key)]
 
     def list_dialog_hashes(self, key: bytes) -> list[int]:
         """Return the dialog table hashes of the local dialogs in one profile value (`key`)."""
-        return [self.arena.u32(at + _DIALOG_HASH) for at in self._member_offsets(key)]
+        return [self.arena.u32(at + _DIALOG_HASH_OFFSET) for at in self._member_offsets(key)]
 
     def scan_members(
         self, cursor: int, limit: int
@@ -249,15 +251,17 @@ class ProfileTable:
         member = cursor
         end = min(cursor + limit * _SCAN_SLOTS_PER_MEMBER, self.members)
         while member < end and len(found) < limit:
-            at = self.members_at + member * _MEMBER
-            owner = self.arena.u32(at + _OWNER)
-            if owner & _CLAIM:
+            at = self.members_offset + member * _MEMBER_SLOT_BYTES
+            owner = self.arena.u32(at + _MEMBER_GROUP_OFFSET)
+            if owner & _SLOT_RESERVED_BIT:
                 found.append((member, b"", b"", 0, 0))
             elif 0 < owner <= self.groups:
-                key = self._key_of(self.groups_at + (owner - 1) * _GROUP)
-                did = self.arena.copy(at + _DID, 16)
-                dialog_hash = self.arena.u32(at + _DIALOG_HASH)
-                found.append((member, key, did, dialog_hash, self.arena.u32(at + _JOINED_AT)))
+                key = self._read_profile_key(self.groups_offset + (owner - 1) * _GROUP_BYTES)
+                did = self.arena.copy(at + _DIALOG_ID_OFFSET, 16)
+                dialog_hash = self.arena.u32(at + _DIALOG_HASH_OFFSET)
+                found.append(
+                    (member, key, did, dialog_hash, self.arena.u32(at + _JOIN_TIME_OFFSET))
+                )
             member += 1
         return found, member if member < self.members else 0
 
@@ -274,10 +278,11 @@ class ProfileTable:
         group = cursor
         end = min(cursor + limit, self.groups)
         while group < end:
-            if self.arena.u32(_INDEX_AT + 4 * group):
-                at = self.groups_at + group * _GROUP
-                if self.arena.u32(at + _KEY_LENGTH) == 0 or (
-                    self.arena.u32(at + _COUNT) == 0 and self._peer_count(at, now) == 0
+            if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group):
+                at = self.groups_offset + group * _GROUP_BYTES
+                if self.arena.u32(at + _KEY_LENGTH_OFFSET) == 0 or (
+                    self.arena.u32(at + _DIALOG_COUNT_OFFSET) == 0
+                    and self._peer_count(at, now) == 0
                 ):
                     self._free_group_if_empty(group, now)
             group += 1
@@ -290,28 +295,30 @@ class ProfileTable:
 
         May raise LockTimeout.
         """
-        for stripe in range(_STRIPES):
-            if self.arena.u32(_STRIPES_AT + stripe * _LINE + _OP):
-                self.arena.unlock(self._acquire(stripe))
+        for stripe in range(_LOCK_STRIPE_COUNT):
+            if self.arena.u32(
+                _LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES + _INTENT_OP_OFFSET
+            ):
+                self.arena.unlock(self._lock_stripe(stripe))
 
     def free_abandoned_slot(self, member: int) -> bool:
         """Free a profile membership slot that a crashed process reserved but never filled.
 
         Return True if the slot was freed.
         """
-        at = self.members_at + member * _MEMBER
-        owner = self.arena.u32(at + _OWNER)
-        if owner & _CLAIM == 0:
+        at = self.members_offset + member * _MEMBER_SLOT_BYTES
+        owner = self.arena.u32(at + _MEMBER_GROUP_OFFSET)
+        if owner & _SLOT_RESERVED_BIT == 0:
             return False
-        group = (owner & ~_CLAIM) - 1
+        group = (owner & ~_SLOT_RESERVED_BIT) - 1
         if group >= self.groups:
             return False
-        stripe_at = self._acquire(self.arena.u32(_INDEX_AT + 4 * group))
+        stripe_at = self._lock_stripe(self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group))
         try:
             # A live claimer would hold this lock. If the group was reassigned, the claimer is dead
             # too.
-            if self.arena.u32(at + _OWNER) == owner:
-                self.arena.put_u32(at + _OWNER, 0)
+            if self.arena.u32(at + _MEMBER_GROUP_OFFSET) == owner:
+                self.arena.put_u32(at + _MEMBER_GROUP_OFFSET, 0)
                 return True
             return False
         finally:
@@ -322,12 +329,12 @@ class ProfileTable:
 
         Return True if the entry was freed.
         """
-        hash32 = self.arena.u32(_INDEX_AT + 4 * group)
+        hash32 = self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group)
         if hash32 == 0:
             return False
-        stripe_at = self._acquire(hash32)
+        stripe_at = self._lock_stripe(hash32)
         try:
-            if self.arena.u32(_INDEX_AT + 4 * group) != hash32:
+            if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) != hash32:
                 return False
             return self._release_if_empty(group, now)
         finally:
@@ -339,56 +346,63 @@ class ProfileTable:
         """Return the non-zero hash of a profile name and value, to select its slot and lock."""
         return (hash64(key, self.seed) & _MASK32) or 1
 
-    def _acquire(self, hash32: int) -> int:
+    def _lock_stripe(self, hash32: int) -> int:
         """Take the lock that protects the profile entries with this hash, and return its offset.
 
         If the previous holder crashed, its unfinished update is repaired first.
         """
-        at = _STRIPES_AT + (hash32 & (_STRIPES - 1)) * _LINE
+        at = _LOCK_STRIPES_OFFSET + (hash32 & (_LOCK_STRIPE_COUNT - 1)) * _CACHE_LINE_BYTES
         if self.arena.lock(at):
-            self._repair(at)
+            self._repair_stripe(at)
             self.arena.mark_consistent(at)
         return at
 
-    def _repair(self, stripe_at: int) -> int:
-        op = self.arena.u32(stripe_at + _OP)
+    def _repair_stripe(self, stripe_at: int) -> int:
+        op = self.arena.u32(stripe_at + _INTENT_OP_OFFSET)
         if op == 0:
             return 0
-        group = self.arena.u32(stripe_at + _OP_GROUP)
-        before = self.arena.u32(stripe_at + _OP_BEFORE)
-        at = self.members_at + self.arena.u32(stripe_at + _OP_MEMBER) * _MEMBER
-        owner = self.arena.u32(at + _OWNER)
+        group = self.arena.u32(stripe_at + _INTENT_GROUP_OFFSET)
+        before = self.arena.u32(stripe_at + _INTENT_OLD_COUNT_OFFSET)
+        at = (
+            self.members_offset
+            + self.arena.u32(stripe_at + _INTENT_MEMBER_OFFSET) * _MEMBER_SLOT_BYTES
+        )
+        owner = self.arena.u32(at + _MEMBER_GROUP_OFFSET)
         is_member = owner == group + 1
-        if op == _JOIN:
-            if owner == _CLAIM | (group + 1):
-                self.arena.put_u32(at + _OWNER, 0)
+        if op == _OP_ADD_DIALOG:
+            if owner == _SLOT_RESERVED_BIT | (group + 1):
+                self.arena.put_u32(at + _MEMBER_GROUP_OFFSET, 0)
             count = before + is_member
         else:
             count = before - (not is_member)
-        self.arena.put_u32(self.groups_at + group * _GROUP + _COUNT, count)
-        self.arena.put_u32(stripe_at + _OP, 0)
+        self.arena.put_u32(self.groups_offset + group * _GROUP_BYTES + _DIALOG_COUNT_OFFSET, count)
+        self.arena.put_u32(stripe_at + _INTENT_OP_OFFSET, 0)
         return 0
 
-    def _write_intent(self, stripe_at: int, op: int, group: int, member: int, before: int) -> int:
+    def _write_intent(
+        self, stripe_at: int, op: int, group: int, member: int, old_count: int
+    ) -> int:
         """Record that a dialog is about to be added to or removed from a profile group.
 
         If this process crashes midway, the next holder of the lock uses the record to correct the
         group's count. The operation code is written last, because it marks the record as valid.
         """
-        self.arena.put_u32(stripe_at + _OP_GROUP, group)
-        self.arena.put_u32(stripe_at + _OP_MEMBER, member)
-        self.arena.put_u32(stripe_at + _OP_BEFORE, before)
-        self.arena.put_u32(stripe_at + _OP, op)
+        self.arena.put_u32(stripe_at + _INTENT_GROUP_OFFSET, group)
+        self.arena.put_u32(stripe_at + _INTENT_MEMBER_OFFSET, member)
+        self.arena.put_u32(stripe_at + _INTENT_OLD_COUNT_OFFSET, old_count)
+        self.arena.put_u32(stripe_at + _INTENT_OP_OFFSET, op)
         return 0
 
-    def _remove(self, stripe_at: int, group: int, member: int, now: int) -> int:
-        group_at = self.groups_at + group * _GROUP
+    def _remove_member_locked(self, stripe_at: int, group: int, member: int, now: int) -> int:
+        group_at = self.groups_offset + group * _GROUP_BYTES
         # at least 1, even if the count is corrupt
-        count = max(self.arena.u32(group_at + _COUNT), 1)
-        self._write_intent(stripe_at, _LEAVE, group, member, count)
-        self.arena.put_u32(self.members_at + member * _MEMBER + _OWNER, 0)  # commit point
-        self.arena.put_u32(group_at + _COUNT, count - 1)
-        self.arena.put_u32(stripe_at + _OP, 0)
+        count = max(self.arena.u32(group_at + _DIALOG_COUNT_OFFSET), 1)
+        self._write_intent(stripe_at, _OP_REMOVE_DIALOG, group, member, count)
+        self.arena.put_u32(
+            self.members_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_GROUP_OFFSET, 0
+        )  # commit point
+        self.arena.put_u32(group_at + _DIALOG_COUNT_OFFSET, count - 1)
+        self.arena.put_u32(stripe_at + _INTENT_OP_OFFSET, 0)
         if count == 1:
             self._release_if_empty(group, now)
         return 0
@@ -400,8 +414,8 @@ class ProfileTable:
         if group < 0:
             return found
         for member in range(self.members):
-            at = self.members_at + member * _MEMBER
-            if self.arena.u32(at + _OWNER) == group + 1:
+            at = self.members_offset + member * _MEMBER_SLOT_BYTES
+            if self.arena.u32(at + _MEMBER_GROUP_OFFSET) == group + 1:
                 found.append(at)
         return found
 
@@ -409,11 +423,13 @@ class ProfileTable:
         """Return the table index of a dialog profile with one value, or `NO_GROUP` if absent."""
         length = len(key)
         mask = self.groups - 1
-        for step in range(_GROUP_WINDOW):
+        for step in range(_MAX_GROUP_PROBES):
             group = (hash32 + step) & mask
-            if self.arena.u32(_INDEX_AT + 4 * group) == hash32:
-                at = self.groups_at + group * _GROUP
-                if self.arena.u32(at + _KEY_LENGTH) == length and self.arena.equals(at + _KEY, key):
+            if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) == hash32:
+                at = self.groups_offset + group * _GROUP_BYTES
+                if self.arena.u32(at + _KEY_LENGTH_OFFSET) == length and self.arena.equals(
+                    at + _PROFILE_KEY_OFFSET, key
+                ):
                     return group
         return NO_GROUP
 
@@ -425,16 +441,17 @@ class ProfileTable:
         if not 0 < len(key) <= _KEY_BYTES:
             raise ShmError(f"a profile with its value has 1 to {_KEY_BYTES} bytes")
         mask = self.groups - 1
-        for step in range(_GROUP_WINDOW):
+        for step in range(_MAX_GROUP_PROBES):
             group = (hash32 + step) & mask
-            if self.arena.compare_swap_u32(_INDEX_AT + 4 * group, 0, hash32):
-                at = self.groups_at + group * _GROUP
+            if self.arena.compare_swap_u32(_GROUP_INDEX_OFFSET + 4 * group, 0, hash32):
+                at = self.groups_offset + group * _GROUP_BYTES
                 self.arena.put_u32(
-                    at + _GENERATION, (self.arena.u32(at + _GENERATION) + 1) & _MASK32
+                    at + _GROUP_GENERATION_OFFSET,
+                    (self.arena.u32(at + _GROUP_GENERATION_OFFSET) + 1) & _MASK32,
                 )
-                self.arena.zero(at + _COUNT, _GROUP - _COUNT)
-                self.arena.put(at + _KEY, key)
-                self.arena.put_u32(at + _KEY_LENGTH, len(key))  # commit point
+                self.arena.zero(at + _DIALOG_COUNT_OFFSET, _GROUP_BYTES - _DIALOG_COUNT_OFFSET)
+                self.arena.put(at + _PROFILE_KEY_OFFSET, key)
+                self.arena.put_u32(at + _KEY_LENGTH_OFFSET, len(key))  # commit point
                 return group
         raise TableFull(f"{self.arena.path} has no room for one more value of a profile")
 
@@ -443,13 +460,13 @@ class ProfileTable:
 
         Return True if it was freed. The lock for the entry must be held.
         """
-        at = self.groups_at + group * _GROUP
-        if self.arena.u32(at + _KEY_LENGTH) and (
-            self.arena.u32(at + _COUNT) or self._peer_count(at, now)
+        at = self.groups_offset + group * _GROUP_BYTES
+        if self.arena.u32(at + _KEY_LENGTH_OFFSET) and (
+            self.arena.u32(at + _DIALOG_COUNT_OFFSET) or self._peer_count(at, now)
         ):
             return False
-        self.arena.put_u32(at + _KEY_LENGTH, 0)
-        self.arena.put_u32(_INDEX_AT + 4 * group, 0)
+        self.arena.put_u32(at + _KEY_LENGTH_OFFSET, 0)
+        self.arena.put_u32(_GROUP_INDEX_OFFSET + 4 * group, 0)
         return True
 
     def _claim_member_slot(self, group: int, did: bytes) -> int:
@@ -461,10 +478,12 @@ class ProfileTable:
             raise ShmError("the id of a dialog has 16 bytes")
         mask = self.members - 1
         first = hash64(did, self.seed ^ group)
-        for step in range(_MEMBER_WINDOW):
+        for step in range(_MAX_MEMBER_PROBES):
             member = (first + step) & mask
             if self.arena.compare_swap_u32(
-                self.members_at + member * _MEMBER + _OWNER, 0, _CLAIM | (group + 1)
+                self.members_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_GROUP_OFFSET,
+                0,
+                _SLOT_RESERVED_BIT | (group + 1),
             ):
                 return member
         raise TableFull(f"{self.arena.path} has no room for one more member")
@@ -473,10 +492,12 @@ class ProfileTable:
         """Return the slot that records a dialog's membership in a profile value; -1 if none."""
         mask = self.members - 1
         first = hash64(did, self.seed ^ group)
-        for step in range(_MEMBER_WINDOW):
+        for step in range(_MAX_MEMBER_PROBES):
             member = (first + step) & mask
-            at = self.members_at + member * _MEMBER
-            if self.arena.u32(at + _OWNER) == group + 1 and self.arena.equals(at + _DID, did):
+            at = self.members_offset + member * _MEMBER_SLOT_BYTES
+            if self.arena.u32(at + _MEMBER_GROUP_OFFSET) == group + 1 and self.arena.equals(
+                at + _DIALOG_ID_OFFSET, did
+            ):
                 return member
         return -1
 
@@ -486,11 +507,11 @@ class ProfileTable:
         Expired reports are ignored.
         """
         total = 0
-        at = group_at + _REMOTES
-        while at < group_at + _GROUP:  # a range with a variable step would not be compiled
+        at = group_at + _PEER_COUNTS_OFFSET
+        while at < group_at + _GROUP_BYTES:  # a range with a variable step would not be compiled
             if self.arena.u32(at + 12) > now:
                 total += self.arena.u32(at + 8)
-            at += _REMOTE
+            at += _PEER_COUNT_BYTES
         return total
 
     def _find_peer_slot(self, group_at: int, node: int, now: int) -> int:
@@ -499,17 +520,19 @@ class ProfileTable:
         Return 0 if all seven slots hold unexpired counts of other nodes.
         """
         free = 0
-        for at in range(group_at + _REMOTES, group_at + _GROUP, _REMOTE):
+        for at in range(group_at + _PEER_COUNTS_OFFSET, group_at + _GROUP_BYTES, _PEER_COUNT_BYTES):
             if self.arena.u32(at) == node:
                 return at
             if self.arena.u32(at + 12) <= now:
                 free = at
         return free
 
-    def _key_of(self, group_at: int) -> bytes:
-        length = self.arena.u32(group_at + _KEY_LENGTH)
-        return self.arena.copy(group_at + _KEY, length) if length <= _KEY_BYTES else b""
+    def _read_profile_key(self, group_at: int) -> bytes:
+        length = self.arena.u32(group_at + _KEY_LENGTH_OFFSET)
+        return (
+            self.arena.copy(group_at + _PROFILE_KEY_OFFSET, length) if length <= _KEY_BYTES else b""
+        )
 
 
-def _power_of_two(least: int) -> int:
-    return 1 << (least - 1).bit_length()
+def _round_up_to_power_of_two(minimum: int) -> int:
+    return 1 << (minimum - 1).bit_length()

@@ -8,26 +8,26 @@ from proxy.shm.arena import BUSY, OWNER_DIED, Arena
 from proxy.shm.layout import TableCheckReport
 from proxy.shm.table import SharedHashTable
 
-_FREE = layout.FREE
-_LIVE = layout.LIVE
-_MAX_CHAIN = layout.MAX_CHAIN
-_NEXT = layout.NEXT
-_STATE = layout.STATE
-_HASH = layout.HASH
-_UNITS = layout.UNITS
-_LINE = layout.CACHE_LINE_BYTES
-_AFTER_LOCK = layout.AFTER_LOCK
-_COUNT = layout.AFTER_LOCK + 4
-_UNITS_SUM = layout.AFTER_LOCK + 8
-_PAGE = layout.PAGE_BYTES
-_CLASSES = len(layout.SLOT_SIZES)
-_LISTS = layout.FREE_LISTS_PER_CLASS
-_BUSY = BUSY
-_OWNER_DIED = OWNER_DIED
-_RECOVERED_AT = layout.KIND_WORDS_AT + 24
+_SLOT_FREE = layout.SLOT_FREE
+_SLOT_LIVE = layout.SLOT_LIVE
+_MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
+_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
+_SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
+_SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
+_SLOT_GAUGE_OFFSET = layout.SLOT_GAUGE_OFFSET
+_CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
+_LOCK_BYTES = layout.LOCK_BYTES
+_STRIPE_RECORD_COUNT_OFFSET = layout.LOCK_BYTES + 4
+_STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
+_PAGE_BYTES = layout.PAGE_BYTES
+_SIZE_CLASS_COUNT = len(layout.SLOT_SIZES)
+_FREE_LISTS_PER_CLASS = layout.FREE_LISTS_PER_CLASS
+_LOCK_BUSY = BUSY
+_LOCK_OWNER_DIED = OWNER_DIED
+_RECOVERED_SLOTS_OFFSET = layout.CUSTOM_HEADER_OFFSET + 24
 
 TABLE_KINDS = (b"location", b"dialog", b"script", b"answers", b"destinations", b"table")
-_KIND = 16  # offset of the kind in the file header
+_FILE_KIND_OFFSET = 16  # offset of the kind in the file header
 _CHECK_LOCK_WAIT_NS = 2_000_000_000  # a check can afford to wait for locks
 
 
@@ -50,10 +50,10 @@ def reclaim_leaked_slots(table: SharedHashTable, budget: int = 1000) -> int:
         size_class = slabs.page_size_class(page)
         if size_class >= 0:
             size = slabs.class_slot_size(size_class)
-            at = slabs.pages_at + page * _PAGE
-            end = at + _PAGE
+            at = slabs.pages_offset + page * _PAGE_BYTES
+            end = at + _PAGE_BYTES
             while at + size <= end:
-                if arena.u32(at + _STATE) != _FREE and _free_if_leaked(table, at):
+                if arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE and _free_if_leaked(table, at):
                     found += 1
                 seen += 1
                 at += size
@@ -63,29 +63,29 @@ def reclaim_leaked_slots(table: SharedHashTable, budget: int = 1000) -> int:
             table.recount_records()
     table.scavenge_cursor = page
     if found:
-        arena.add_u64(_RECOVERED_AT, found)
+        arena.add_u64(_RECOVERED_SLOTS_OFFSET, found)
     return found
 
 
 def recover_abandoned_locks(table: SharedHashTable) -> int:
     """Recover every lock whose holder died, without blocking; return how many there were."""
-    mended = 0
-    for size_class in range(_CLASSES):
-        for free_list in range(_LISTS):
+    recovered = 0
+    for size_class in range(_SIZE_CLASS_COUNT):
+        for free_list in range(_FREE_LISTS_PER_CLASS):
             if table.slabs.recover_abandoned_free_list(size_class, free_list):
-                mended += 1
+                recovered += 1
     for stripe in range(table.stripe_mask + 1):
-        at = table.stripes_at + stripe * _LINE
+        at = table.stripes_offset + stripe * _CACHE_LINE_BYTES
         got = table.arena.try_lock(at)
-        if got == _BUSY:
+        if got == _LOCK_BUSY:
             continue
         try:
-            if got == _OWNER_DIED:
+            if got == _LOCK_OWNER_DIED:
                 table.recover_stripe(stripe)
-                mended += 1
+                recovered += 1
         finally:
             table.arena.unlock(at)
-    return mended
+    return recovered
 
 
 def _free_if_leaked(table: SharedHashTable, at: int) -> bool:
@@ -94,8 +94,8 @@ def _free_if_leaked(table: SharedHashTable, at: int) -> bool:
     A slot is leaked if it is neither free nor in a hash chain. This is verified while holding the
     lock of the slot's bucket.
     """
-    hash32 = table.arena.u32(at + _HASH)
-    if _is_linked(table, at, hash32):
+    hash32 = table.arena.u32(at + _SLOT_HASH_OFFSET)
+    if _is_in_hash_chain(table, at, hash32):
         return False
     stripe = hash32 & table.stripe_mask
     try:
@@ -104,9 +104,9 @@ def _free_if_leaked(table: SharedHashTable, at: int) -> bool:
         return False
     try:
         if (
-            table.arena.u32(at + _STATE) == _FREE
-            or table.arena.u32(at + _HASH) != hash32
-            or _is_linked(table, at, hash32)
+            table.arena.u32(at + _SLOT_STATE_OFFSET) == _SLOT_FREE
+            or table.arena.u32(at + _SLOT_HASH_OFFSET) != hash32
+            or _is_in_hash_chain(table, at, hash32)
         ):
             return False
         return table.free_unlinked_slot(at, hash32)
@@ -114,23 +114,23 @@ def _free_if_leaked(table: SharedHashTable, at: int) -> bool:
         table.arena.unlock(table.stripe_lock_offset(hash32))
 
 
-def _is_linked(table: SharedHashTable, at: int, hash32: int) -> bool:
+def _is_in_hash_chain(table: SharedHashTable, at: int, hash32: int) -> bool:
     here = table.slabs.follow_link(table.bucket_head_offset(hash32))
     steps = 0
-    while here != 0 and here != at and steps < _MAX_CHAIN and table.slabs.slot_size(here):
-        here = table.slabs.follow_link(here + _NEXT)
+    while here != 0 and here != at and steps < _MAX_CHAIN_LENGTH and table.slabs.slot_size(here):
+        here = table.slabs.follow_link(here + _SLOT_NEXT_OFFSET)
         steps += 1
     return here == at
 
 
-def _has_moved(table: SharedHashTable, at: int) -> bool:
-    hash32 = table.arena.u32(at + _HASH)
+def _is_slot_accounted_for(table: SharedHashTable, at: int) -> bool:
+    hash32 = table.arena.u32(at + _SLOT_HASH_OFFSET)
     table.lock_stripe(hash32 & table.stripe_mask)
     try:
         return (
-            table.arena.u32(at + _STATE) == _FREE
-            or table.arena.u32(at + _HASH) != hash32
-            or _is_linked(table, at, hash32)
+            table.arena.u32(at + _SLOT_STATE_OFFSET) == _SLOT_FREE
+            or table.arena.u32(at + _SLOT_HASH_OFFSET) != hash32
+            or _is_in_hash_chain(table, at, hash32)
         )
     finally:
         table.arena.unlock(table.stripe_lock_offset(hash32))
@@ -145,7 +145,7 @@ def check_table_file(path: str) -> TableCheckReport:
         arena = Arena.open_shared(path)
         arena.lock_wait_ns = _CHECK_LOCK_WAIT_NS
         in_use = True
-    kind = arena.copy(_KIND, 16).rstrip(b"\0")
+    kind = arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0")
     header = layout.read_header(
         arena, kind if kind in TABLE_KINDS else TABLE_KINDS[0], layout.TABLE_LAYOUT
     )
@@ -158,15 +158,17 @@ def check_table(table: SharedHashTable) -> TableCheckReport:
     return _build_report(table, True, True)
 
 
-def _build_report(table: SharedHashTable, locking: bool, settled: bool) -> TableCheckReport:
-    kept = bytearray((table.arena.size >> 5) + 1)
-    faults: list[str] = []
-    records, units = _examine_stripes(table, kept, faults, locking, settled)
+def _build_report(
+    table: SharedHashTable, take_locks: bool, verify_counts: bool
+) -> TableCheckReport:
+    slot_marks = bytearray((table.arena.size >> 5) + 1)
+    errors: list[str] = []
+    records, units = _check_stripes(table, slot_marks, errors, take_locks, verify_counts)
     # After a crash of all processes, lists and counts may be one step behind until the next attach.
-    free = _examine_lists(table, kept, faults if settled else [], locking)
-    slots, leaked = _examine_pages(table, kept, locking)
+    free = _check_free_lists(table, slot_marks, errors if verify_counts else [], take_locks)
+    slots, leaked = _count_leaked_slots(table, slot_marks, take_locks)
     return TableCheckReport(
-        kind=table.arena.copy(_KIND, 16).rstrip(b"\0").decode(),
+        kind=table.arena.copy(_FILE_KIND_OFFSET, 16).rstrip(b"\0").decode(),
         records=records,
         units=units,
         free_slots=free,
@@ -174,42 +176,46 @@ def _build_report(table: SharedHashTable, locking: bool, settled: bool) -> Table
         total_slots=slots,
         used_bytes=table.used_bytes,
         capacity=table.capacity,
-        in_use=locking,
-        errors=faults,
+        in_use=take_locks,
+        errors=errors,
     )
 
 
-def _examine_stripes(
-    table: SharedHashTable, kept: bytearray, faults: list[str], locking: bool, counts: bool
+def _check_stripes(
+    table: SharedHashTable,
+    slot_marks: bytearray,
+    errors: list[str],
+    take_locks: bool,
+    verify_counts: bool,
 ) -> tuple[int, int]:
     all_records = 0
     all_units = 0
     for stripe in range(table.stripe_mask + 1):
-        stripe_at = table.stripes_at + stripe * _LINE
-        if locking:
+        stripe_at = table.stripes_offset + stripe * _CACHE_LINE_BYTES
+        if take_locks:
             table.lock_stripe(stripe)
         try:
             records = 0
             units = 0
             for bucket in range(stripe, table.bucket_mask + 1, table.stripe_mask + 1):
-                in_chain = _examine_chain(table, bucket, kept, faults)
+                in_chain = _check_hash_chain(table, bucket, slot_marks, errors)
                 records += in_chain[0]
                 units += in_chain[1]
-            if counts and (
-                table.arena.u32(stripe_at + _COUNT) != records
-                or table.arena.u64(stripe_at + _UNITS_SUM) != units
+            if verify_counts and (
+                table.arena.u32(stripe_at + _STRIPE_RECORD_COUNT_OFFSET) != records
+                or table.arena.u64(stripe_at + _STRIPE_GAUGE_SUM_OFFSET) != units
             ):
-                faults.append(f"stripe {stripe} has a wrong record count")
+                errors.append(f"stripe {stripe} has a wrong record count")
         finally:
-            if locking:
+            if take_locks:
                 table.arena.unlock(stripe_at)
         all_records += records
         all_units += units
     return all_records, all_units
 
 
-def _examine_chain(
-    table: SharedHashTable, bucket: int, kept: bytearray, faults: list[str]
+def _check_hash_chain(
+    table: SharedHashTable, bucket: int, slot_marks: bytearray, errors: list[str]
 ) -> tuple[int, int]:
     records = 0
     units = 0
@@ -218,54 +224,61 @@ def _examine_chain(
     at = table.slabs.follow_link(table.bucket_head_offset(bucket))
     while at != 0:
         if not table.is_valid_record(at, bucket):
-            faults.append(f"bucket {bucket}: the record at {at} is damaged")
+            errors.append(f"bucket {bucket}: the record at {at} is damaged")
             break
-        if steps > _MAX_CHAIN:  # a valid record is only in its own bucket, so this is a cycle
-            faults.append(f"bucket {bucket}: its chain has a loop")
+        if (
+            steps > _MAX_CHAIN_LENGTH
+        ):  # a valid record is only in its own bucket, so this is a cycle
+            errors.append(f"bucket {bucket}: its chain has a loop")
             break
         steps += 1
-        kept[at >> 5] = 1
+        slot_marks[at >> 5] = 1
         key = table.read_slot_key(at)
         if key in keys:
-            faults.append(f"bucket {bucket}: two records have the key {key!r}")
+            errors.append(f"bucket {bucket}: two records have the key {key!r}")
         keys.add(key)
         records += 1
-        units += table.arena.u32(at + _UNITS)
-        at = table.slabs.follow_link(at + _NEXT)
+        units += table.arena.u32(at + _SLOT_GAUGE_OFFSET)
+        at = table.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
     return records, units
 
 
-def _examine_lists(
-    table: SharedHashTable, kept: bytearray, faults: list[str], locking: bool
+def _check_free_lists(
+    table: SharedHashTable, slot_marks: bytearray, errors: list[str], take_locks: bool
 ) -> int:
     slabs = table.slabs
     arena = table.arena
     free = 0
-    for size_class in range(_CLASSES):
+    for size_class in range(_SIZE_CLASS_COUNT):
         size = slabs.class_slot_size(size_class)
-        for free_list in range(_LISTS):
+        for free_list in range(_FREE_LISTS_PER_CLASS):
             lock_at = slabs.free_list_lock_offset(size_class, free_list)
-            if locking:
+            if take_locks:
                 slabs.lock_free_list(size_class, free_list)
             try:
-                at = slabs.follow_link(lock_at + _AFTER_LOCK)
+                at = slabs.follow_link(lock_at + _LOCK_BYTES)
                 while at != 0:
-                    if slabs.slot_size(at) != size or arena.u32(at + _STATE) != _FREE:
-                        faults.append(f"a free list of {size} leads to {at}, which is not free")
+                    if (
+                        slabs.slot_size(at) != size
+                        or arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE
+                    ):
+                        errors.append(f"a free list of {size} leads to {at}, which is not free")
                         break
-                    if kept[at >> 5] == 2:
-                        faults.append(f"the slot at {at} is free twice")
+                    if slot_marks[at >> 5] == 2:
+                        errors.append(f"the slot at {at} is free twice")
                         break
-                    kept[at >> 5] = 2
+                    slot_marks[at >> 5] = 2
                     free += 1
-                    at = slabs.follow_link(at + _NEXT)
+                    at = slabs.follow_link(at + _SLOT_NEXT_OFFSET)
             finally:
-                if locking:
+                if take_locks:
                     arena.unlock(lock_at)
     return free
 
 
-def _examine_pages(table: SharedHashTable, kept: bytearray, locking: bool) -> tuple[int, int]:
+def _count_leaked_slots(
+    table: SharedHashTable, slot_marks: bytearray, take_locks: bool
+) -> tuple[int, int]:
     """Return a table's total number of slots and the number of leaked slots.
 
     A slot is leaked if it is in neither a hash chain nor a free list. A concurrent writer may move
@@ -279,11 +292,11 @@ def _examine_pages(table: SharedHashTable, kept: bytearray, locking: bool) -> tu
         if size_class < 0:
             continue
         size = slabs.class_slot_size(size_class)
-        at = slabs.pages_at + page * _PAGE
-        end = at + _PAGE
+        at = slabs.pages_offset + page * _PAGE_BYTES
+        end = at + _PAGE_BYTES
         while at + size <= end:
             slots += 1
-            if not kept[at >> 5] and not (locking and _has_moved(table, at)):
+            if not slot_marks[at >> 5] and not (take_locks and _is_slot_accounted_for(table, at)):
                 leaked += 1
             at += size
     return slots, leaked

@@ -17,9 +17,9 @@ KIND = b"rows"
 LAYOUT = "list: lock generation | 2 halves: length checksum bytes; rows: count, then length + bytes"
 NULL_LENGTH = 0xFFFFFFFF  # length value that encodes NULL
 
-_LISTS_AT = layout.HEADER_BYTES
-_GENERATION = layout.AFTER_LOCK
-_HALF_HEAD = 16
+_ROW_LISTS_OFFSET = layout.HEADER_BYTES
+_LIST_GENERATION_OFFSET = layout.LOCK_BYTES
+_BUFFER_HEADER_BYTES = 16
 
 Row = Sequence[bytes | None]
 Rows = Sequence[Row]
@@ -38,21 +38,23 @@ class SharedRowLists:
         self.max_list_bytes = max_list_bytes
 
     @staticmethod
-    def create(path: str | None, lists: int, room: int) -> SharedRowLists:
-        """Create the file with `lists` empty lists of `room` bytes each."""
-        room = (room + 63) & ~63
-        size = _LISTS_AT + lists * (layout.CACHE_LINE_BYTES + 2 * (_HALF_HEAD + room))
+    def create(path: str | None, lists: int, max_list_bytes: int) -> SharedRowLists:
+        """Create the file with `lists` empty lists of `max_list_bytes` bytes each."""
+        max_list_bytes = (max_list_bytes + 63) & ~63
+        size = _ROW_LISTS_OFFSET + lists * (
+            layout.CACHE_LINE_BYTES + 2 * (_BUFFER_HEADER_BYTES + max_list_bytes)
+        )
         arena = layout.allocate_shared_file(path, size)
-        page = SharedRowLists(arena, lists, room)
-        page._make_locks()
-        layout.write_header(arena, KIND, LAYOUT, (lists, room))
+        page = SharedRowLists(arena, lists, max_list_bytes)
+        page._init_locks()
+        layout.write_header(arena, KIND, LAYOUT, (lists, max_list_bytes))
         return page
 
     @staticmethod
     def open_and_recover(path: str) -> SharedRowLists:
         """Open an existing file exclusively and reinitialise its locks."""
         page = SharedRowLists.from_arena(Arena.open_exclusive(path))
-        page._make_locks()
+        page._init_locks()
         return page
 
     @staticmethod
@@ -60,7 +62,7 @@ class SharedRowLists:
         """Return the row lists in an existing mapping, without modifying it."""
         geometry = layout.read_header(arena, KIND, LAYOUT).geometry
         page = SharedRowLists(arena, geometry[0], geometry[1])
-        layout.raise_if_header_mismatch(arena, page._list_at(page.list_count) != arena.size)
+        layout.raise_if_header_mismatch(arena, page._list_offset(page.list_count) != arena.size)
         return page
 
     def generation(self, number: int) -> int:
@@ -68,59 +70,60 @@ class SharedRowLists:
 
         The version changes whenever the rows are replaced. It is 0 if they were never stored.
         """
-        return self.arena.u32(self._list_at(number) + _GENERATION)
+        return self.arena.u32(self._list_offset(number) + _LIST_GENERATION_OFFSET)
 
-    def publish_rows(self, number: int, rows: Rows) -> None:
-        """Replace the shared copy of a database table (the list at index `number`).
+    def publish_rows(self, list_index: int, rows: Rows) -> None:
+        """Replace the shared copy of a database table (the list at index `list_index`).
 
         If the rows do not fit, raise ShmError and keep the old ones.
         """
-        self.publish_encoded_rows(number, pack_rows(rows))
+        self.publish_encoded_rows(list_index, pack_rows(rows))
 
-    def publish_encoded_rows(self, number: int, data: bytes) -> None:
+    def publish_encoded_rows(self, list_index: int, data: bytes) -> None:
         """Replace the shared copy of a database table with rows already encoded by `pack_rows`."""
         if len(data) > self.max_list_bytes:
             raise ShmError(
                 f"{self.arena.path}: a list of {len(data)} bytes exceeds the limit of "
                 f"{self.max_list_bytes}"
             )
-        at = self._list_at(number)
+        at = self._list_offset(list_index)
         if self.arena.lock(at):
             self.arena.mark_consistent(at)  # no repair needed: the generation is stored last
         try:
-            generation = self.arena.u32(at + _GENERATION) % 0xFFFF_FFFE + 1
-            half = self._half_at(at, generation)
+            generation = self.arena.u32(at + _LIST_GENERATION_OFFSET) % 0xFFFF_FFFE + 1
+            half = self._buffer_offset(at, generation)
             self.arena.put_u32(half, len(data))
-            self.arena.put(half + _HALF_HEAD, data)
+            self.arena.put(half + _BUFFER_HEADER_BYTES, data)
             self.arena.put_u64(half + 8, hash64(data, generation))
-            self.arena.put_u32(at + _GENERATION, generation)  # commit point
+            self.arena.put_u32(at + _LIST_GENERATION_OFFSET, generation)  # commit point
         finally:
             self.arena.unlock(at)
 
-    def read_rows(self, number: int) -> tuple[int, list[list[bytes | None]]] | None:
-        """Return the version and rows of the shared database table copy at index `number`.
+    def read_rows(self, list_index: int) -> tuple[int, list[list[bytes | None]]] | None:
+        """Return the version and rows of the shared database table copy at index `list_index`.
 
         Return None if the copy is being replaced or is corrupt.
         """
-        found = self.read_encoded_rows(number)
+        found = self.read_encoded_rows(list_index)
         return None if found is None else (found[0], list(unpack_rows(found[1])))
 
-    def read_encoded_rows(self, number: int) -> tuple[int, bytes] | None:
-        """Return the version and the still encoded rows of the shared table copy at index `number`.
+    def read_encoded_rows(self, list_index: int) -> tuple[int, bytes] | None:
+        """Return the version and the still encoded rows of the shared table copy at index
+        `list_index`.
 
         Return None if the copy is being replaced or is corrupt.
         """
-        at = self._list_at(number)
-        generation = self.arena.u32(at + _GENERATION)
+        at = self._list_offset(list_index)
+        generation = self.arena.u32(at + _LIST_GENERATION_OFFSET)
         if generation == 0:
             return 0, pack_rows([])
-        half = self._half_at(at, generation)
+        half = self._buffer_offset(at, generation)
         length = self.arena.u32(half)
         if length > self.max_list_bytes:
             return None
-        data = self.arena.copy(half + _HALF_HEAD, length)
+        data = self.arena.copy(half + _BUFFER_HEADER_BYTES, length)
         whole = hash64(data, generation) == self.arena.u64(half + 8)
-        if not whole or self.arena.u32(at + _GENERATION) != generation:
+        if not whole or self.arena.u32(at + _LIST_GENERATION_OFFSET) != generation:
             return None
         return generation, data
 
@@ -128,19 +131,23 @@ class SharedRowLists:
         """Unmap the file."""
         self.arena.close()
 
-    def _make_locks(self) -> None:
+    def _init_locks(self) -> None:
         for number in range(self.list_count):
-            self.arena.init_lock(self._list_at(number))
+            self.arena.init_lock(self._list_offset(number))
 
-    def _list_at(self, number: int) -> int:
-        if not 0 <= number <= self.list_count:
-            raise ShmError(f"there is no list {number}")
-        return _LISTS_AT + number * (
-            layout.CACHE_LINE_BYTES + 2 * (_HALF_HEAD + self.max_list_bytes)
+    def _list_offset(self, list_index: int) -> int:
+        if not 0 <= list_index <= self.list_count:
+            raise ShmError(f"there is no list {list_index}")
+        return _ROW_LISTS_OFFSET + list_index * (
+            layout.CACHE_LINE_BYTES + 2 * (_BUFFER_HEADER_BYTES + self.max_list_bytes)
         )
 
-    def _half_at(self, at: int, generation: int) -> int:
-        return at + layout.CACHE_LINE_BYTES + generation % 2 * (_HALF_HEAD + self.max_list_bytes)
+    def _buffer_offset(self, at: int, generation: int) -> int:
+        return (
+            at
+            + layout.CACHE_LINE_BYTES
+            + generation % 2 * (_BUFFER_HEADER_BYTES + self.max_list_bytes)
+        )
 
 
 def pack_rows(rows: Rows) -> bytes:

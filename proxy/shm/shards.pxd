@@ -3,8 +3,8 @@ from libc.stdint cimport uint32_t
 
 from proxy.shm.arena cimport Arena
 
-cdef size_t _SHARDS_AT
-cdef uint32_t _MASK
+cdef size_t _SHARDS_OFFSET
+cdef uint32_t _SHARD_INDEX_MASK
 
 
 @cython.final

@@ -14,8 +14,8 @@ KIND = b"shards"
 LAYOUT = "1024 x u16 worker"
 SHARDS = 1024
 
-_SHARDS_AT = layout.HEADER_BYTES
-_MASK = SHARDS - 1
+_SHARDS_OFFSET = layout.HEADER_BYTES
+_SHARD_INDEX_MASK = SHARDS - 1
 
 
 class ShardTable:
@@ -27,7 +27,7 @@ class ShardTable:
     @staticmethod
     def create(path: str | None, workers: int) -> ShardTable:
         """Create a table that distributes the shards over workers 0 to `workers` - 1."""
-        size = _SHARDS_AT + 2 * SHARDS
+        size = _SHARDS_OFFSET + 2 * SHARDS
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, KIND, LAYOUT, (SHARDS,))
         shards = ShardTable(arena)
@@ -39,19 +39,19 @@ class ShardTable:
         """Return the shard table in an existing mapping, without modifying it."""
         header = layout.read_header(arena, KIND, LAYOUT)
         layout.raise_if_header_mismatch(
-            arena, header.geometry[0] != SHARDS or arena.size < _SHARDS_AT + 2 * SHARDS
+            arena, header.geometry[0] != SHARDS or arena.size < _SHARDS_OFFSET + 2 * SHARDS
         )
         return ShardTable(arena)
 
     def owning_worker(self, call_id_hash: int) -> int:
         """Return the index of the worker that owns a Call-ID hash."""
-        return self.arena.u16(_SHARDS_AT + 2 * (call_id_hash & _MASK))
+        return self.arena.u16(_SHARDS_OFFSET + 2 * (call_id_hash & _SHARD_INDEX_MASK))
 
     def assign_shard(self, shard: int, worker: int) -> None:
         """Make a worker responsible for one shard, a fixed subset of all Call-ID hashes."""
         if not 0 <= shard < SHARDS:
             raise ShmError(f"there is no shard {shard}")
-        self.arena.put_u16(_SHARDS_AT + 2 * shard, worker)
+        self.arena.put_u16(_SHARDS_OFFSET + 2 * shard, worker)
 
     def distribute_shards(self, workers: list[int]) -> None:
         """Divide the Call-ID hash space (its shards) evenly among these workers, round-robin."""

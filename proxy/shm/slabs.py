@@ -54,34 +54,34 @@ from proxy.shm import layout
 from proxy.shm.arena import BUSY, LOCKED, OWNER_DIED, Arena
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_NEXT = layout.NEXT
-_STATE = layout.STATE
-_HASH = layout.HASH
-_GENERATION = layout.GENERATION
-_FREE = layout.FREE
-_CLAIMED = layout.CLAIMED
-_LISTS = layout.FREE_LISTS_PER_CLASS
-_PAGE = layout.PAGE_BYTES
-_LINE = layout.CACHE_LINE_BYTES
-_AFTER_LOCK = layout.AFTER_LOCK
-_CLASSES = len(layout.SLOT_SIZES)
-_MAX_UNITS = _PAGE >> 5
+_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
+_SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
+_SLOT_HASH_OFFSET = layout.SLOT_HASH_OFFSET
+_SLOT_GENERATION_OFFSET = layout.SLOT_GENERATION_OFFSET
+_SLOT_FREE = layout.SLOT_FREE
+_SLOT_CLAIMED = layout.SLOT_CLAIMED
+_FREE_LISTS_PER_CLASS = layout.FREE_LISTS_PER_CLASS
+_PAGE_BYTES = layout.PAGE_BYTES
+_CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
+_LOCK_BYTES = layout.LOCK_BYTES
+_SIZE_CLASS_COUNT = len(layout.SLOT_SIZES)
+_MAX_SLOT_32B_UNITS = _PAGE_BYTES >> 5
 _FREE_LOCK_ATTEMPTS = 200
-_IS_BUSY = 2  # sentinel: never a valid slot offset
-_WAIT = 1
-_GROW = 2
-_ALLOW_LAST = 4  # flag: may take the last slot of a list
-_LOCKED = LOCKED
-_OWNER_DIED = OWNER_DIED
-_BUSY = BUSY
+_FREE_LIST_BUSY = 2  # sentinel: never a valid slot offset
+_ALLOC_WAIT_FOR_LOCK = 1
+_ALLOC_MAY_ADD_PAGE = 2
+_ALLOC_MAY_TAKE_LAST_SLOT = 4  # flag: may take the last slot of a list
+_LOCK_ACQUIRED = LOCKED
+_LOCK_OWNER_DIED = OWNER_DIED
+_LOCK_BUSY = BUSY
 # The smallest size class that fits each number of 32-byte units.
-_CLASS_BY_UNITS = bytes(
-    bisect_left(layout.SLOT_SIZES, units << 5) for units in range(_MAX_UNITS + 1)
+_SIZE_CLASS_LOOKUP = bytes(
+    bisect_left(layout.SLOT_SIZES, units << 5) for units in range(_MAX_SLOT_32B_UNITS + 1)
 )
 
 
-def _page_entry(size_class: int, free_list: int) -> int:
-    """Return the page table word that assigns a page to a size class and a free list."""
+def _encode_page_table_entry(size_class: int, free_list: int) -> int:
+    """Encode the page table entry that assigns a memory page to a slot size and a free list."""
     check = (0xA5 ^ (size_class + 1) ^ free_list) & 0xFF
     return 0x5A000000 | check << 16 | free_list << 8 | (size_class + 1)
 
@@ -93,23 +93,23 @@ class SlabAllocator:
         self, arena: Arena, lists_at: int, table_at: int, pages_at: int, page_count: int
     ) -> None:
         self.arena = arena
-        self.lists_at = lists_at
-        self.table_at = table_at
-        self.pages_at = pages_at
+        self.free_lists_offset = lists_at
+        self.page_table_offset = table_at
+        self.pages_offset = pages_at
         self.page_count = page_count
-        self.hint_at = layout.KIND_WORDS_AT
-        self.first_generation_at = layout.KIND_WORDS_AT + 4
-        self.repairs_at = layout.KIND_WORDS_AT + 16
-        self.class_by_units = _CLASS_BY_UNITS
+        self.free_page_hint_offset = layout.CUSTOM_HEADER_OFFSET
+        self.initial_generation_offset = layout.CUSTOM_HEADER_OFFSET + 4
+        self.repair_count_offset = layout.CUSTOM_HEADER_OFFSET + 16
+        self.size_class_lookup = _SIZE_CLASS_LOOKUP
 
     def page_size_class(self, page: int) -> int:
         """Return the size class of a page, or -1 if the page is unassigned."""
-        entry = self.arena.u32(self.table_at + 4 * page)
+        entry = self.arena.u32(self.page_table_offset + 4 * page)
         size_class = (entry & 0xFF) - 1
         free_list = entry >> 8 & 0xFF
-        if size_class >= _CLASSES or free_list >= _LISTS:
+        if size_class >= _SIZE_CLASS_COUNT or free_list >= _FREE_LISTS_PER_CLASS:
             return -1
-        return size_class if entry == _page_entry(size_class, free_list) else -1
+        return size_class if entry == _encode_page_table_entry(size_class, free_list) else -1
 
     def class_slot_size(self, size_class: int) -> int:
         """Return the slot size of a size class, computed rather than read from SLOT_SIZES."""
@@ -118,134 +118,160 @@ class SlabAllocator:
 
     def slot_size(self, at: int) -> int:
         """Return the size of the slot at offset `at`, or 0 if no slot starts there."""
-        if at < self.pages_at:
+        if at < self.pages_offset:
             return 0
-        page = (at - self.pages_at) // _PAGE
+        page = (at - self.pages_offset) // _PAGE_BYTES
         if page >= self.page_count:
             return 0
         size_class = self.page_size_class(page)
         if size_class < 0:
             return 0
         size = self.class_slot_size(size_class)
-        offset = (at - self.pages_at) % _PAGE
-        if offset % size != 0 or offset + size > _PAGE:
+        offset = (at - self.pages_offset) % _PAGE_BYTES
+        if offset % size != 0 or offset + size > _PAGE_BYTES:
             return 0
         return size
 
     def follow_link(self, link_at: int) -> int:
-        """Return the file offset that the reference at `link_at` points to; 0 for none."""
+        """Read the link to a slot that is stored at `link_at`; return the slot's offset, or 0 if
+        none.
+        """
         at = self.arena.u32(link_at)
         return at << 5
 
-    def allocate_slot(self, size: int, hash32: int, replaces: int) -> int:
+    def allocate_slot(self, size: int, hash32: int, replaced_slot_size: int) -> int:
         """Allocate a slot of at least `size` bytes and return its offset, or raise TableFull.
 
-        `hash32` is the record's key hash. `replaces` is the size of the slot that will be freed in
-        exchange, or 0.
+        `hash32` is the record's key hash. `replaced_slot_size` is the size of the slot that will be
+        freed in exchange, or 0.
         """
         units = (size + 31) >> 5
-        if units > _MAX_UNITS:
-            raise ShmError(f"{self.arena.path}: a record of {size} bytes exceeds {_PAGE}")
-        size_class = self.class_by_units[units]
-        while size_class < _CLASSES:  # fall back to larger slots
-            how = _ALLOW_LAST if replaces == self.class_slot_size(size_class) else 0
+        if units > _MAX_SLOT_32B_UNITS:
+            raise ShmError(f"{self.arena.path}: a record of {size} bytes exceeds {_PAGE_BYTES}")
+        size_class = self.size_class_lookup[units]
+        while size_class < _SIZE_CLASS_COUNT:  # fall back to larger slots
+            how = (
+                _ALLOC_MAY_TAKE_LAST_SLOT
+                if replaced_slot_size == self.class_slot_size(size_class)
+                else 0
+            )
             at = self._allocate_from_class(size_class, hash32, how)
             if at != 0:
                 return at
             size_class += 1
         raise TableFull(f"{self.arena.path} has no room for a record of {size} bytes")
 
-    def _allocate_from_class(self, size_class: int, hash32: int, how: int) -> int:
-        own = hash32 & (_LISTS - 1)
+    def _allocate_from_class(self, size_class: int, hash32: int, alloc_flags: int) -> int:
+        own = hash32 & (_FREE_LISTS_PER_CLASS - 1)
         busy = False
         # While pages are plentiful, grow each list separately, so that a stalled process blocks
         # only one.
-        grow = _GROW if 2 * self.arena.u32(self.hint_at) < self.page_count else 0
-        for index in range(_LISTS):
+        grow = (
+            _ALLOC_MAY_ADD_PAGE
+            if 2 * self.arena.u32(self.free_page_hint_offset) < self.page_count
+            else 0
+        )
+        for index in range(_FREE_LISTS_PER_CLASS):
             at = self._allocate_from_list(
-                size_class, (own + index) & (_LISTS - 1), hash32, how | grow
+                size_class, (own + index) & (_FREE_LISTS_PER_CLASS - 1), hash32, alloc_flags | grow
             )
-            if at == _IS_BUSY:
+            if at == _FREE_LIST_BUSY:
                 busy = True
             elif at != 0:
                 return at
             grow = 0
-        at = self._allocate_from_list(size_class, own, hash32, how | _WAIT | _GROW)
+        at = self._allocate_from_list(
+            size_class, own, hash32, alloc_flags | _ALLOC_WAIT_FOR_LOCK | _ALLOC_MAY_ADD_PAGE
+        )
         if at == 0 and busy:
-            for index in range(_LISTS):
-                at = self._allocate_from_list(size_class, index, hash32, how | _WAIT)
+            for index in range(_FREE_LISTS_PER_CLASS):
+                at = self._allocate_from_list(
+                    size_class, index, hash32, alloc_flags | _ALLOC_WAIT_FOR_LOCK
+                )
                 if at != 0:
                     break
         return at
 
-    def _allocate_from_list(self, size_class: int, free_list: int, hash32: int, how: int) -> int:
+    def _allocate_from_list(
+        self, size_class: int, free_list: int, hash32: int, alloc_flags: int
+    ) -> int:
         """Take a slot from one free list and return its offset.
 
-        Return 0 if the list is empty, or `_IS_BUSY` if another process holds its lock.
+        Return 0 if the list is empty, or `_FREE_LIST_BUSY` if another process holds its lock.
         """
         lock_at = self.free_list_lock_offset(size_class, free_list)
-        if how & _WAIT == 0:
+        if alloc_flags & _ALLOC_WAIT_FOR_LOCK == 0:
             got = self.arena.try_lock(lock_at)
-            if got == _BUSY:
-                return _IS_BUSY
+            if got == _LOCK_BUSY:
+                return _FREE_LIST_BUSY
         else:
-            got = _OWNER_DIED if self.arena.lock(lock_at) else _LOCKED
+            got = _LOCK_OWNER_DIED if self.arena.lock(lock_at) else _LOCK_ACQUIRED
         try:
-            if got == _OWNER_DIED:
+            if got == _LOCK_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
-            at = self._pop(size_class, free_list, hash32, how)
-            while at == 0 and how & _GROW and self._grow(size_class, free_list):
-                at = self._pop(size_class, free_list, hash32, how)
+            at = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
+            while (
+                at == 0
+                and alloc_flags & _ALLOC_MAY_ADD_PAGE
+                and self._add_page_to_free_list(size_class, free_list)
+            ):
+                at = self._pop_free_slot(size_class, free_list, hash32, alloc_flags)
         finally:
             self.arena.unlock(lock_at)
         return at
 
-    def _pop(self, size_class: int, free_list: int, hash32: int, how: int) -> int:
-        head_at = self.free_list_lock_offset(size_class, free_list) + _AFTER_LOCK
+    def _pop_free_slot(self, size_class: int, free_list: int, hash32: int, alloc_flags: int) -> int:
+        head_at = self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES
         at = self.follow_link(head_at)
         if at == 0:
             return 0
         if (
             self.slot_size(at) != self.class_slot_size(size_class)
-            or self.arena.u32(at + _STATE) != _FREE
+            or self.arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE
         ):
             self.rebuild_free_list(size_class, free_list)
             at = self.follow_link(head_at)
             if at == 0:
                 return 0
-        if self.arena.u32(at + _NEXT) == 0 and how & _ALLOW_LAST == 0:
+        if (
+            self.arena.u32(at + _SLOT_NEXT_OFFSET) == 0
+            and alloc_flags & _ALLOC_MAY_TAKE_LAST_SLOT == 0
+        ):
             return 0
-        self.arena.put_u32(at + _HASH, hash32)
-        self.arena.put_u32(at + _GENERATION, (self.arena.u32(at + _GENERATION) + 1) & _MASK32)
-        self.arena.put_u32(at + _STATE, _CLAIMED)
-        self.arena.put_u32(head_at, self.arena.u32(at + _NEXT))
+        self.arena.put_u32(at + _SLOT_HASH_OFFSET, hash32)
+        self.arena.put_u32(
+            at + _SLOT_GENERATION_OFFSET,
+            (self.arena.u32(at + _SLOT_GENERATION_OFFSET) + 1) & _MASK32,
+        )
+        self.arena.put_u32(at + _SLOT_STATE_OFFSET, _SLOT_CLAIMED)
+        self.arena.put_u32(head_at, self.arena.u32(at + _SLOT_NEXT_OFFSET))
         return at
 
-    def _grow(self, size_class: int, free_list: int) -> bool:
+    def _add_page_to_free_list(self, size_class: int, free_list: int) -> bool:
         """Assign an unused memory page to a free list, whose lock must be held.
 
         Return False if no unused page is left.
         """
-        page = self.arena.u32(self.hint_at)
+        page = self.arena.u32(self.free_page_hint_offset)
         while page < self.page_count and not self.arena.compare_swap_u32(
-            self.table_at + 4 * page, 0, _page_entry(size_class, free_list)
+            self.page_table_offset + 4 * page, 0, _encode_page_table_entry(size_class, free_list)
         ):
             page += 1
         if page >= self.page_count:
-            self.arena.put_u32(self.hint_at, page)
+            self.arena.put_u32(self.free_page_hint_offset, page)
             return False
-        self.arena.put_u32(self.hint_at, page + 1)
+        self.arena.put_u32(self.free_page_hint_offset, page + 1)
         size = self.class_slot_size(size_class)
-        slots = _PAGE // size
-        first = self.pages_at + page * _PAGE
-        head_at = self.free_list_lock_offset(size_class, free_list) + _AFTER_LOCK
-        generation = self.arena.u32(self.first_generation_at)
+        slots = _PAGE_BYTES // size
+        first = self.pages_offset + page * _PAGE_BYTES
+        head_at = self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES
+        generation = self.arena.u32(self.initial_generation_offset)
         for index in range(slots):
             at = first + index * size
             follows = (at + size) >> 5 if index < slots - 1 else self.arena.u32(head_at)
-            self.arena.put_u32(at + _NEXT, follows)
+            self.arena.put_u32(at + _SLOT_NEXT_OFFSET, follows)
             if generation != 0:
-                self.arena.put_u32(at + _GENERATION, generation)
+                self.arena.put_u32(at + _SLOT_GENERATION_OFFSET, generation)
         self.arena.put_u32(head_at, first >> 5)
         return True
 
@@ -255,33 +281,33 @@ class SlabAllocator:
         Nothing is done while the table still has unused pages. Only one process may call this at a
         time. A free list whose lock is busy is skipped.
         """
-        if self.arena.u32(self.hint_at) < self.page_count:
+        if self.arena.u32(self.free_page_hint_offset) < self.page_count:
             return 0
         released = 0
-        for size_class in range(_CLASSES):
-            for free_list in range(_LISTS):
-                released += self._release_list(size_class, free_list)
+        for size_class in range(_SIZE_CLASS_COUNT):
+            for free_list in range(_FREE_LISTS_PER_CLASS):
+                released += self._release_empty_list_pages(size_class, free_list)
         # A concurrent allocation may have moved the hint past unassigned pages.
         for page in range(self.page_count):
-            if self.arena.u32(self.table_at + 4 * page) == 0:
-                self.arena.put_u32(self.hint_at, page)
+            if self.arena.u32(self.page_table_offset + 4 * page) == 0:
+                self.arena.put_u32(self.free_page_hint_offset, page)
                 break
         return released
 
-    def _release_list(self, size_class: int, free_list: int) -> int:
-        entry = _page_entry(size_class, free_list)
+    def _release_empty_list_pages(self, size_class: int, free_list: int) -> int:
+        entry = _encode_page_table_entry(size_class, free_list)
         lock_at = self.free_list_lock_offset(size_class, free_list)
         released = 0
         got = self.arena.try_lock(lock_at)
-        if got == _BUSY:
+        if got == _LOCK_BUSY:
             return 0
         try:
-            if got == _OWNER_DIED:
+            if got == _LOCK_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
             for page in range(self.page_count):
-                if self.arena.u32(self.table_at + 4 * page) == entry and self.release_page_if_empty(
-                    page
-                ):
+                if self.arena.u32(
+                    self.page_table_offset + 4 * page
+                ) == entry and self.release_page_if_empty(page):
                     released += 1
             if released:
                 self.rebuild_free_list(size_class, free_list)
@@ -297,21 +323,21 @@ class SlabAllocator:
         slot states and the page is intact.
         """
         size = self.class_slot_size(self.page_size_class(page))
-        first = self.pages_at + page * _PAGE
-        generation = self.arena.u32(self.first_generation_at)
+        first = self.pages_offset + page * _PAGE_BYTES
+        generation = self.arena.u32(self.initial_generation_offset)
         at = first
-        while at + size <= first + _PAGE:
-            if self.arena.u32(at + _STATE) != _FREE:
+        while at + size <= first + _PAGE_BYTES:
+            if self.arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE:
                 return False
-            used = self.arena.u32(at + _GENERATION)
+            used = self.arena.u32(at + _SLOT_GENERATION_OFFSET)
             if used > generation:  # stamps must not repeat after the page is reused
                 generation = used
             at += size
-        self.arena.put_u32(self.first_generation_at, generation)
-        self.arena.zero(first, _PAGE)
-        self.arena.put_u32(self.table_at + 4 * page, 0)
-        if page < self.arena.u32(self.hint_at):
-            self.arena.put_u32(self.hint_at, page)
+        self.arena.put_u32(self.initial_generation_offset, generation)
+        self.arena.zero(first, _PAGE_BYTES)
+        self.arena.put_u32(self.page_table_offset + 4 * page, 0)
+        if page < self.arena.u32(self.free_page_hint_offset):
+            self.arena.put_u32(self.free_page_hint_offset, page)
         return True
 
     def free_slot(self, at: int) -> bool:
@@ -320,25 +346,25 @@ class SlabAllocator:
         Return False if the list's lock could not be taken. The periodic scan for leaked slots then
         frees it later.
         """
-        page = (at - self.pages_at) // _PAGE
-        entry = self.arena.u32(self.table_at + 4 * page)
+        page = (at - self.pages_offset) // _PAGE_BYTES
+        entry = self.arena.u32(self.page_table_offset + 4 * page)
         size_class = (entry & 0xFF) - 1
         free_list = entry >> 8 & 0xFF
         lock_at = self.free_list_lock_offset(size_class, free_list)
         got = self.arena.try_lock(lock_at)
         tries = 0
-        while got == _BUSY:
+        while got == _LOCK_BUSY:
             if tries == _FREE_LOCK_ATTEMPTS:
                 return False
             tries += 1
             got = self.arena.try_lock(lock_at)
         try:
-            if got == _OWNER_DIED:
+            if got == _LOCK_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
-            if self.arena.u32(at + _STATE) != _FREE:
-                self.arena.put_u32(at + _NEXT, self.arena.u32(lock_at + _AFTER_LOCK))
-                self.arena.put_u32(at + _STATE, _FREE)
-                self.arena.put_u32(lock_at + _AFTER_LOCK, at >> 5)
+            if self.arena.u32(at + _SLOT_STATE_OFFSET) != _SLOT_FREE:
+                self.arena.put_u32(at + _SLOT_NEXT_OFFSET, self.arena.u32(lock_at + _LOCK_BYTES))
+                self.arena.put_u32(at + _SLOT_STATE_OFFSET, _SLOT_FREE)
+                self.arena.put_u32(lock_at + _LOCK_BYTES, at >> 5)
         finally:
             self.arena.unlock(lock_at)
         return True
@@ -348,33 +374,36 @@ class SlabAllocator:
 
         The list's lock must be held, unless no other process uses the table.
         """
-        entry = _page_entry(size_class, free_list)
+        entry = _encode_page_table_entry(size_class, free_list)
         size = self.class_slot_size(size_class)
         head = 0
         for page in range(self.page_count):
-            if self.arena.u32(self.table_at + 4 * page) != entry:
+            if self.arena.u32(self.page_table_offset + 4 * page) != entry:
                 continue
-            at = self.pages_at + page * _PAGE
-            end = at + _PAGE
+            at = self.pages_offset + page * _PAGE_BYTES
+            end = at + _PAGE_BYTES
             while at + size <= end:
-                if self.arena.u32(at + _STATE) == _FREE:
-                    self.arena.put_u32(at + _NEXT, head >> 5)
+                if self.arena.u32(at + _SLOT_STATE_OFFSET) == _SLOT_FREE:
+                    self.arena.put_u32(at + _SLOT_NEXT_OFFSET, head >> 5)
                     head = at
                 at += size
         self.arena.put_u32(
-            self.free_list_lock_offset(size_class, free_list) + _AFTER_LOCK, head >> 5
+            self.free_list_lock_offset(size_class, free_list) + _LOCK_BYTES, head >> 5
         )
         return 0
 
     def _recover_free_list(self, size_class: int, free_list: int) -> int:
         self.rebuild_free_list(size_class, free_list)
         self.arena.mark_consistent(self.free_list_lock_offset(size_class, free_list))
-        self.arena.add_u64(self.repairs_at, 1)
+        self.arena.add_u64(self.repair_count_offset, 1)
         return 0
 
     def free_list_lock_offset(self, size_class: int, free_list: int) -> int:
         """Return the offset of a free list's lock. The list head follows the lock."""
-        return self.lists_at + (size_class * _LISTS + free_list) * _LINE
+        return (
+            self.free_lists_offset
+            + (size_class * _FREE_LISTS_PER_CLASS + free_list) * _CACHE_LINE_BYTES
+        )
 
     def lock_free_list(self, size_class: int, free_list: int) -> int:
         """Lock a free list, rebuilding it if the previous holder died. May raise LockTimeout."""
@@ -386,11 +415,11 @@ class SlabAllocator:
         """Rebuild a free list if its lock holder died, without blocking; True if rebuilt."""
         lock_at = self.free_list_lock_offset(size_class, free_list)
         got = self.arena.try_lock(lock_at)
-        if got == _BUSY:
+        if got == _LOCK_BUSY:
             return False
         try:
-            if got == _OWNER_DIED:
+            if got == _LOCK_OWNER_DIED:
                 self._recover_free_list(size_class, free_list)
         finally:
             self.arena.unlock(lock_at)
-        return got == _OWNER_DIED
+        return got == _LOCK_OWNER_DIED

@@ -3,9 +3,9 @@ from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
 
-cdef int _ALLOWED, _OVER_LIMIT, _BANNED, _EVICTED_OTHER, _WAYS, _TRIES
-cdef size_t _SLOT_BYTES, _SET, _SETS_AT, _COUNT, _BAN
-cdef uint64_t _MASK32, _TAG, _HASH_MULTIPLIER, _MASK64, _BAN_EVICTION_COST
+cdef int _ALLOWED, _OVER_LIMIT, _BANNED, _EVICTED_OTHER, _SLOTS_PER_SET, _MAX_CAS_ATTEMPTS
+cdef size_t _SLOT_BYTES, _SET_BYTES, _SETS_OFFSET, _DATAGRAM_COUNT_OFFSET, _BAN_OFFSET
+cdef uint64_t _MASK32, _SOURCE_HASH_MASK, _HASH_MULTIPLIER, _MASK64, _BAN_EVICTION_COST
 
 
 @cython.final
@@ -19,17 +19,18 @@ cdef class FloodSourceTable:
     @cython.locals(first="size_t", at="size_t", _=int)
     cpdef int count_datagram(self, uint64_t source, uint64_t now_ms) except -1
     @cython.locals(unit="uint64_t", least="uint64_t", at="size_t", chosen="size_t",
-                   worth="uint64_t", ban="uint64_t", old="uint64_t", _=int)
-    cdef int _insert_source(self, size_t first, uint64_t source, uint64_t now_ms) except -1
+                   cost="uint64_t", ban="uint64_t", old="uint64_t", _=int)
+    cdef int _insert_source(self, size_t set_offset, uint64_t source, uint64_t now_ms) except -1
     @cython.locals(source="uint64_t", word="uint64_t")
-    cdef uint64_t _eviction_cost(self, size_t at, uint64_t unit, uint64_t now_ms) except? 0
+    cdef uint64_t _eviction_cost(self, size_t at, uint64_t interval_number,
+        uint64_t now_ms) except? 0
     @cython.locals(word="uint64_t", changed="uint64_t", _=int)
-    cdef uint64_t _add(self, size_t at, uint64_t unit) except? 0
+    cdef uint64_t _increment_datagram_count(self, size_t at, uint64_t interval_number) except? 0
     @cython.locals(ban="uint64_t")
     cdef bint _is_banned(self, size_t at, uint64_t source, uint64_t now_ms) except *
     @cython.locals(mixed="uint64_t")
-    cdef size_t _set_of(self, uint64_t source) noexcept
-    cdef uint64_t _tag(self, uint64_t source) noexcept
+    cdef size_t _set_offset_for_source(self, uint64_t source) noexcept
+    cdef uint64_t _source_hash16(self, uint64_t source) noexcept
     @cython.locals(at="size_t", _=int)
     cdef size_t _find_slot(self, uint64_t source) except? 0
     @cython.locals(at="size_t")

@@ -29,15 +29,15 @@ _ALLOWED = ALLOWED
 _OVER_LIMIT = OVER_LIMIT
 _BANNED = BANNED
 _EVICTED_OTHER = EVICTED_OTHER
-_WAYS = 4
+_SLOTS_PER_SET = 4
 _SLOT_BYTES = 32
-_SET = _WAYS * _SLOT_BYTES
-_SETS_AT = layout.HEADER_BYTES
-_COUNT = 8
-_BAN = 16
+_SET_BYTES = _SLOTS_PER_SET * _SLOT_BYTES
+_SETS_OFFSET = layout.HEADER_BYTES
+_DATAGRAM_COUNT_OFFSET = 8
+_BAN_OFFSET = 16
 _MASK32 = 0xFFFFFFFF
-_TAG = 0xFFFF
-_TRIES = 16
+_SOURCE_HASH_MASK = 0xFFFF
+_MAX_CAS_ATTEMPTS = 16
 _HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 _MASK64 = 0xFFFFFFFFFFFFFFFF
 _BAN_EVICTION_COST = 1 << 32
@@ -64,9 +64,9 @@ class FloodSourceTable:
         if capacity < 1 or unit < 1 or density < 1:
             raise ShmError("a table of sources needs room for one, a unit and a density")
         sets = 16
-        while sets * _WAYS < capacity:
+        while sets * _SLOTS_PER_SET < capacity:
             sets *= 2
-        size = _SETS_AT + sets * _SET
+        size = _SETS_OFFSET + sets * _SET_BYTES
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, KIND, LAYOUT, (sets, unit, density), seed=seed)
         return FloodSourceTable(arena, sets, seed, unit, density)
@@ -77,7 +77,8 @@ class FloodSourceTable:
         header = layout.read_header(arena, KIND, LAYOUT)
         sets, unit, density = header.geometry[:3]
         layout.raise_if_header_mismatch(
-            arena, _SETS_AT + sets * _SET != arena.size or unit < 1 or sets & (sets - 1) != 0
+            arena,
+            _SETS_OFFSET + sets * _SET_BYTES != arena.size or unit < 1 or sets & (sets - 1) != 0,
         )
         return FloodSourceTable(arena, sets, header.hash_seed, unit, density)
 
@@ -87,40 +88,40 @@ class FloodSourceTable:
         The source is within its rate (`ALLOWED`), has exceeded it (`OVER_LIMIT`) or is banned. The
         flag `EVICTED_OTHER` is added if another source had to be evicted from the table.
         """
-        first = self._set_of(source)
+        first = self._set_offset_for_source(source)
         at = first
-        for _ in range(_WAYS):
+        for _ in range(_SLOTS_PER_SET):
             if self.arena.u64(at) == source:
                 if self._is_banned(at, source, now_ms):
                     return _BANNED
                 return (
                     _OVER_LIMIT
-                    if self._add(at, now_ms // self.unit) == self.density + 1
+                    if self._increment_datagram_count(at, now_ms // self.unit) == self.density + 1
                     else _ALLOWED
                 )
             at += _SLOT_BYTES
         return self._insert_source(first, source, now_ms)
 
-    def _insert_source(self, first: int, source: int, now_ms: int) -> int:
+    def _insert_source(self, set_offset: int, source: int, now_ms: int) -> int:
         unit = (now_ms // self.unit) & _MASK32
         least = _MASK64
-        at = chosen = first
-        for _ in range(_WAYS):
-            worth = self._eviction_cost(at, unit, now_ms)
-            if worth < least:
-                least = worth
+        at = chosen = set_offset
+        for _ in range(_SLOTS_PER_SET):
+            cost = self._eviction_cost(at, unit, now_ms)
+            if cost < least:
+                least = cost
                 chosen = at
             at += _SLOT_BYTES
-        ban = self.arena.u64(chosen + _BAN)
+        ban = self.arena.u64(chosen + _BAN_OFFSET)
         old = self.arena.u64(chosen)
         if old != source:  # otherwise another process just added it and may have banned it
-            self.arena.compare_swap_u64(chosen + _BAN, ban, 0)  # keeps a newer ban
-            self.arena.put_u64(chosen + _COUNT, 0)
+            self.arena.compare_swap_u64(chosen + _BAN_OFFSET, ban, 0)  # keeps a newer ban
+            self.arena.put_u64(chosen + _DATAGRAM_COUNT_OFFSET, 0)
         if self.arena.compare_swap_u64(chosen, old, source):
-            self._add(chosen, unit)
+            self._increment_datagram_count(chosen, unit)
         return _ALLOWED if least == 0 else _EVICTED_OTHER
 
-    def _eviction_cost(self, at: int, unit: int, now_ms: int) -> int:
+    def _eviction_cost(self, at: int, interval_number: int, now_ms: int) -> int:
         """Return a score for keeping a source address in the flood table; the lowest is evicted.
 
         The score is 0 for an unused or outdated slot, and otherwise the source's current datagram
@@ -130,42 +131,47 @@ class FloodSourceTable:
         if source == 0:
             return 0
         if self._is_banned(at, source, now_ms):
-            return _BAN_EVICTION_COST + (self.arena.u64(at + _BAN) >> 16)
-        word = self.arena.u64(at + _COUNT)
-        return word & _MASK32 if word >> 32 == unit else 0
+            return _BAN_EVICTION_COST + (self.arena.u64(at + _BAN_OFFSET) >> 16)
+        word = self.arena.u64(at + _DATAGRAM_COUNT_OFFSET)
+        return word & _MASK32 if word >> 32 == interval_number else 0
 
-    def _add(self, at: int, unit: int) -> int:
-        """Count one datagram for the source address in a slot, in the sampling interval `unit`.
+    def _increment_datagram_count(self, at: int, interval_number: int) -> int:
+        """Count one datagram for the source address in a slot, in the sampling interval
+        `interval_number`.
 
         Return the new count, or 0 if concurrent updates by other processes prevented the increment.
         """
-        unit &= _MASK32
-        for _ in range(_TRIES):
-            word = self.arena.u64(at + _COUNT)
-            changed = word + 1 if word >> 32 == unit else unit << 32 | 1
-            if self.arena.compare_swap_u64(at + _COUNT, word, changed):
+        interval_number &= _MASK32
+        for _ in range(_MAX_CAS_ATTEMPTS):
+            word = self.arena.u64(at + _DATAGRAM_COUNT_OFFSET)
+            changed = word + 1 if word >> 32 == interval_number else interval_number << 32 | 1
+            if self.arena.compare_swap_u64(at + _DATAGRAM_COUNT_OFFSET, word, changed):
                 return changed & _MASK32
         return 0
 
     def _is_banned(self, at: int, source: int, now_ms: int) -> bool:
-        ban = self.arena.u64(at + _BAN)
-        return ban != 0 and ban & _TAG == self._tag(source) and now_ms < ban >> 16
+        ban = self.arena.u64(at + _BAN_OFFSET)
+        return (
+            ban != 0
+            and ban & _SOURCE_HASH_MASK == self._source_hash16(source)
+            and now_ms < ban >> 16
+        )
 
-    def _set_of(self, source: int) -> int:
+    def _set_offset_for_source(self, source: int) -> int:
         mixed = ((source ^ self.seed) * _HASH_MULTIPLIER) & _MASK64
-        return _SETS_AT + ((mixed >> 32) & (self.sets - 1)) * _SET
+        return _SETS_OFFSET + ((mixed >> 32) & (self.sets - 1)) * _SET_BYTES
 
-    def _tag(self, source: int) -> int:
+    def _source_hash16(self, source: int) -> int:
         """Return a 16-bit hash of a source address, which is stored with its ban.
 
         Slots are reused, so the hash prevents a ban from applying to another address in the same
         slot.
         """
-        return ((((source ^ self.seed) * _HASH_MULTIPLIER) & _MASK64) >> 8) & _TAG
+        return ((((source ^ self.seed) * _HASH_MULTIPLIER) & _MASK64) >> 8) & _SOURCE_HASH_MASK
 
     def _find_slot(self, source: int) -> int:
-        at = self._set_of(source)
-        for _ in range(_WAYS):
+        at = self._set_offset_for_source(source)
+        for _ in range(_SLOTS_PER_SET):
             if self.arena.u64(at) == source:
                 return at
             at += _SLOT_BYTES
@@ -175,8 +181,10 @@ class FloodSourceTable:
         """Ban a source address until `until_ms`; return False if it is not in the flood table."""
         at = self._find_slot(source)
         if at:
-            self.arena.put_u64(at + _BAN, until_ms << 16 | self._tag(source))
-            self.arena.put_u64(at + _COUNT, 0)  # so the limit can trigger again in this time unit
+            self.arena.put_u64(at + _BAN_OFFSET, until_ms << 16 | self._source_hash16(source))
+            self.arena.put_u64(
+                at + _DATAGRAM_COUNT_OFFSET, 0
+            )  # so the limit can trigger again in this time unit
         return at != 0
 
     def insert_and_ban(self, source: int, until_ms: int, now_ms: int) -> bool:
@@ -185,7 +193,7 @@ class FloodSourceTable:
         Return False if another process took its slot in the meantime, so that no ban was stored.
         """
         if self._find_slot(source) == 0:
-            self._insert_source(self._set_of(source), source, now_ms)
+            self._insert_source(self._set_offset_for_source(source), source, now_ms)
         return self.ban(source, until_ms)
 
     def lift_ban(self, source: int, now_ms: int) -> bool:
@@ -193,15 +201,15 @@ class FloodSourceTable:
         at = self._find_slot(source)
         if at == 0 or not self._is_banned(at, source, now_ms):
             return False
-        self.arena.put_u64(at + _COUNT, 0)
-        self.arena.put_u64(at + _BAN, 0)
+        self.arena.put_u64(at + _DATAGRAM_COUNT_OFFSET, 0)
+        self.arena.put_u64(at + _BAN_OFFSET, 0)
         return True
 
     def list_bans(self, now_ms: int) -> list[tuple[int, int]]:
         """Return (source, remaining ms) for every banned source."""
         found = []
-        for at in range(_SETS_AT, _SETS_AT + self.sets * _SET, _SLOT_BYTES):
+        for at in range(_SETS_OFFSET, _SETS_OFFSET + self.sets * _SET_BYTES, _SLOT_BYTES):
             source = self.arena.u64(at)
             if source != 0 and self._is_banned(at, source, now_ms):
-                found.append((source, (self.arena.u64(at + _BAN) >> 16) - now_ms))
+                found.append((source, (self.arena.u64(at + _BAN_OFFSET) >> 16) - now_ms))
         return found

@@ -5,13 +5,15 @@ from proxy.shm.arena cimport Arena
 from proxy.shm.chains cimport HashChains
 
 cdef unsigned long long _MASK32
-cdef uint32_t _LIVE, _MAX_CHAIN
-cdef size_t _NEXT, _STATE, _CHECKSUM, _PAYLOAD_LENGTH, _UNITS, _KEY_LENGTH, _EXPIRES_AT, _HEADER
-cdef size_t _EPOCH, _COUNT, _UNITS_SUM, _BROKEN, _RECORDS_AT, _REPAIRS_AT, _RECOVERED_AT
-cdef size_t _TOUCHED_AT
-cdef size_t _LINE, _PAGE, _PREFETCH_BYTES
+cdef uint32_t _SLOT_LIVE, _MAX_CHAIN_LENGTH
+cdef size_t _SLOT_NEXT_OFFSET, _SLOT_STATE_OFFSET, _SLOT_CHECKSUM_OFFSET, _PAYLOAD_LENGTH_OFFSET
+cdef size_t _SLOT_GAUGE_OFFSET, _KEY_LENGTH_OFFSET, _SLOT_EXPIRY_OFFSET, _SLOT_HEADER_BYTES
+cdef size_t _STRIPE_EPOCH_OFFSET, _STRIPE_RECORD_COUNT_OFFSET, _STRIPE_GAUGE_SUM_OFFSET
+cdef size_t _CORRUPT_CHAIN, _RECORD_COUNT_OFFSET, _REPAIR_COUNT_OFFSET, _RECOVERED_SLOTS_OFFSET
+cdef size_t _LEGACY_TIMESTAMP_OFFSET
+cdef size_t _CACHE_LINE_BYTES, _PAGE_BYTES, _PREFETCH_BYTES
 cdef Py_ssize_t _PREFETCH_BUCKETS
-cdef int _RETRIES
+cdef int _MAX_LOCK_FREE_READS
 
 
 cdef class SharedHashTable(HashChains):
@@ -48,15 +50,15 @@ cdef class SharedHashTable(HashChains):
     cdef int _check_capacity(self) except -1
     @cython.locals(at="size_t", key_length="size_t", length="size_t")
     cdef size_t _write_slot(self, bytes key, uint32_t hash32, bytes payload, uint64_t expires_at,
-                       uint32_t units, size_t replaces) except 0
+                       uint32_t units, size_t replaced_slot_size) except 0
     @cython.locals(stripe_at="size_t", count="uint32_t")
     cdef int _update_counts(self, uint32_t hash32, int records, int64_t units) except -1
     @cython.locals(epoch_at="size_t")
     cpdef bint free_unlinked_slot(self, size_t at, uint32_t hash32) except -1
     @cython.locals(epoch_at="size_t", epoch="uint32_t", attempt="int", rows="list")
-    cdef list _read_bucket(self, uint32_t bucket, bint only_due, uint64_t now)
+    cdef list _read_bucket(self, uint32_t bucket, bint only_expired, uint64_t now)
     @cython.locals(at="size_t", steps="uint32_t")
     cdef bint _may_have_expired(self, uint32_t bucket, uint64_t now) except -1
     @cython.locals(at="size_t", steps="uint32_t", key_length="size_t", length="size_t",
                    size="size_t", rows="list", key="bytes", payload="bytes")
-    cdef list _walk_chain(self, uint32_t bucket, bint only_due, uint64_t now)
+    cdef list _walk_chain(self, uint32_t bucket, bint only_expired, uint64_t now)

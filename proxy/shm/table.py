@@ -55,30 +55,30 @@ from proxy.shm.arena import Arena
 from proxy.shm.chains import HashChains
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
-_LIVE = layout.LIVE
-_MAX_CHAIN = layout.MAX_CHAIN
-_NEXT = layout.NEXT
-_STATE = layout.STATE
-_CHECKSUM = layout.CHECKSUM
-_PAYLOAD_LENGTH = layout.PAYLOAD_LENGTH
-_UNITS = layout.UNITS
-_KEY_LENGTH = layout.KEY_LENGTH
-_EXPIRES_AT = layout.EXPIRES_AT
-_HEADER = layout.SLOT_HEADER
-_LINE = layout.CACHE_LINE_BYTES
-_PAGE = layout.PAGE_BYTES
+_SLOT_LIVE = layout.SLOT_LIVE
+_MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
+_SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
+_SLOT_STATE_OFFSET = layout.SLOT_STATE_OFFSET
+_SLOT_CHECKSUM_OFFSET = layout.SLOT_CHECKSUM_OFFSET
+_PAYLOAD_LENGTH_OFFSET = layout.PAYLOAD_LENGTH_OFFSET
+_SLOT_GAUGE_OFFSET = layout.SLOT_GAUGE_OFFSET
+_KEY_LENGTH_OFFSET = layout.KEY_LENGTH_OFFSET
+_SLOT_EXPIRY_OFFSET = layout.SLOT_EXPIRY_OFFSET
+_SLOT_HEADER_BYTES = layout.SLOT_HEADER_BYTES
+_CACHE_LINE_BYTES = layout.CACHE_LINE_BYTES
+_PAGE_BYTES = layout.PAGE_BYTES
 # Offsets in a stripe's cache line, after its lock.
-_EPOCH = layout.AFTER_LOCK
-_COUNT = layout.AFTER_LOCK + 4
-_UNITS_SUM = layout.AFTER_LOCK + 8
+_STRIPE_EPOCH_OFFSET = layout.LOCK_BYTES
+_STRIPE_RECORD_COUNT_OFFSET = layout.LOCK_BYTES + 4
+_STRIPE_GAUGE_SUM_OFFSET = layout.LOCK_BYTES + 8
 # Offsets of the table's words in the file header, after the page hint.
-_RECORDS_AT = layout.KIND_WORDS_AT + 8
-_REPAIRS_AT = layout.KIND_WORDS_AT + 16
-_RECOVERED_AT = layout.KIND_WORDS_AT + 24
-_TOUCHED_AT = layout.KIND_WORDS_AT + 32
-_BROKEN = 1  # sentinel: never a valid slot offset
-_RETRIES = 100
-_PREFETCH_BYTES = 7 * _LINE  # bytes prefetched per record; enough for most
+_RECORD_COUNT_OFFSET = layout.CUSTOM_HEADER_OFFSET + 8
+_REPAIR_COUNT_OFFSET = layout.CUSTOM_HEADER_OFFSET + 16
+_RECOVERED_SLOTS_OFFSET = layout.CUSTOM_HEADER_OFFSET + 24
+_LEGACY_TIMESTAMP_OFFSET = layout.CUSTOM_HEADER_OFFSET + 32
+_CORRUPT_CHAIN = 1  # sentinel: never a valid slot offset
+_MAX_LOCK_FREE_READS = 100
+_PREFETCH_BYTES = 7 * _CACHE_LINE_BYTES  # bytes prefetched per record; enough for most
 _PREFETCH_BUCKETS = 32  # buckets prefetched together
 
 
@@ -111,8 +111,8 @@ class SharedHashTable(HashChains):
         `last_read_stamp`.
         """
         hash32 = self.hash_key(key)
-        epoch_at = self.stripe_lock_offset(hash32) + _EPOCH
-        for _attempt in range(_RETRIES):
+        epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_EPOCH_OFFSET
+        for _attempt in range(_MAX_LOCK_FREE_READS):
             epoch = self.arena.u32(epoch_at)
             at = self._find_slot(key, hash32)
             if at == 0:
@@ -120,14 +120,16 @@ class SharedHashTable(HashChains):
                     self.last_read_stamp = 0
                     return None
                 continue
-            if at == _BROKEN:
+            if at == _CORRUPT_CHAIN:
                 continue
             key_length = len(key)
-            length = self.arena.u32(at + _PAYLOAD_LENGTH)
-            if (at - self.slabs.pages_at) % _PAGE + _HEADER + key_length + length > _PAGE:
+            length = self.arena.u32(at + _PAYLOAD_LENGTH_OFFSET)
+            if (
+                at - self.slabs.pages_offset
+            ) % _PAGE_BYTES + _SLOT_HEADER_BYTES + key_length + length > _PAGE_BYTES:
                 continue
-            payload = self.arena.copy(at + _HEADER + key_length, length)
-            self.last_read_stamp = self._stamp(at)
+            payload = self.arena.copy(at + _SLOT_HEADER_BYTES + key_length, length)
+            self.last_read_stamp = self._record_change_stamp(at)
             if self.arena.is_unchanged(epoch_at, epoch):
                 return payload
         return self._read_locked(key, hash32)
@@ -139,7 +141,7 @@ class SharedHashTable(HashChains):
         """
         for key in keys:
             hash32 = self.hash_key(key)
-            self.arena.prefetch(self.stripe_lock_offset(hash32), _LINE)
+            self.arena.prefetch(self.stripe_lock_offset(hash32), _CACHE_LINE_BYTES)
             self.arena.prefetch(self.bucket_head_offset(hash32), 4)
         for key in keys:
             self._prefetch_bucket(self.hash_key(key))
@@ -155,10 +157,11 @@ class SharedHashTable(HashChains):
     def commit(
         self, key: bytes, stamp: int, payload: bytes | None, expires_at: int, units: int
     ) -> bool:
-        """Write a record, provided that it has not changed since it was read with `stamp`.
+        """Write a record, provided that no other process has changed it since it was read.
 
-        Return False without writing if it has changed. Stamp 0 inserts a new record, and payload
-        None deletes the record. TableFull and LockTimeout leave the table unchanged.
+        `stamp` is the change marker that the read returned, or 0 to insert a new record. Return
+        False without writing if the record has changed. A payload of None deletes the record.
+        TableFull and LockTimeout leave the table unchanged.
         """
         hash32 = self.hash_key(key)
         stripe_at = self.stripe_lock_offset(hash32)
@@ -230,7 +233,7 @@ class SharedHashTable(HashChains):
     @property
     def count(self) -> int:
         """The number of records in the table."""
-        return self._sum_counts()
+        return self._sum_stripe_record_counts()
 
     @property
     def gauge_total(self) -> int:
@@ -238,14 +241,18 @@ class SharedHashTable(HashChains):
 
         What is counted depends on the table. In the location table it is the live bindings.
         """
-        lines = range(self.stripes_at, self.stripes_at + (self.stripe_mask + 1) * _LINE, _LINE)
-        return sum(self.arena.u64(line + _UNITS_SUM) for line in lines)
+        lines = range(
+            self.stripes_offset,
+            self.stripes_offset + (self.stripe_mask + 1) * _CACHE_LINE_BYTES,
+            _CACHE_LINE_BYTES,
+        )
+        return sum(self.arena.u64(line + _STRIPE_GAUGE_SUM_OFFSET) for line in lines)
 
     @property
     def used_bytes(self) -> int:
-        """The size of the file without its unassigned pages."""
+        """The number of bytes in use: the file size minus the memory pages not yet allocated."""
         owned = sum(self.slabs.page_size_class(page) >= 0 for page in range(self.slabs.page_count))
-        return self.slabs.pages_at + owned * layout.PAGE_BYTES
+        return self.slabs.pages_offset + owned * layout.PAGE_BYTES
 
     @property
     def file_bytes(self) -> int:
@@ -255,19 +262,19 @@ class SharedHashTable(HashChains):
     @property
     def recovered_lock_count(self) -> int:
         """The number of locks recovered from processes that died holding them."""
-        return self.arena.u64(_REPAIRS_AT)
+        return self.arena.u64(_REPAIR_COUNT_OFFSET)
 
     @property
     def recovered_slot_count(self) -> int:
-        """The number of slots leaked by crashed writers that the scavenger has freed."""
-        return self.arena.u64(_RECOVERED_AT)
+        """The number of record slots that crashed writers leaked and the periodic cleanup freed."""
+        return self.arena.u64(_RECOVERED_SLOTS_OFFSET)
 
     def set_legacy_timestamp(self, now: int) -> int:
         """Store a timestamp in the file header that only older sipherd versions read.
 
         They take it as the time up to which the table has lost no records.
         """
-        self.arena.put_u64(_TOUCHED_AT, now)
+        self.arena.put_u64(_LEGACY_TIMESTAMP_OFFSET, now)
         return 0
 
     def close(self, clean: bool = False) -> None:
@@ -291,10 +298,12 @@ class SharedHashTable(HashChains):
             if at != 0 and not self.is_valid_record(at, hash32 & self.bucket_mask):
                 self.repair_stripe(hash32 & self.stripe_mask)
                 at = self._find_slot_locked(key, hash32)
-            self.last_read_stamp = self._stamp(at) if at else 0
+            self.last_read_stamp = self._record_change_stamp(at) if at else 0
             if at == 0:
                 return None
-            return self.arena.copy(at + _HEADER + len(key), self.arena.u32(at + _PAYLOAD_LENGTH))
+            return self.arena.copy(
+                at + _SLOT_HEADER_BYTES + len(key), self.arena.u32(at + _PAYLOAD_LENGTH_OFFSET)
+            )
         finally:
             self.arena.unlock(stripe_at)
 
@@ -308,7 +317,7 @@ class SharedHashTable(HashChains):
         units: int,
     ) -> bool:
         at = self._find_slot_locked(key, hash32)
-        link_at = self._link_at
+        link_at = self._found_link_offset
         if at == 0:
             if stamp != 0:
                 return False
@@ -317,18 +326,18 @@ class SharedHashTable(HashChains):
             self._check_capacity()
             fresh = self._write_slot(key, hash32, payload, expires_at, units, 0)
             link_at = self.bucket_head_offset(hash32)
-            self.arena.put_u32(fresh + _NEXT, self.arena.u32(link_at))
-            self.arena.put_u32(fresh + _STATE, _LIVE)
+            self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, self.arena.u32(link_at))
+            self.arena.put_u32(fresh + _SLOT_STATE_OFFSET, _SLOT_LIVE)
             self.arena.put_u32(link_at, fresh >> 5)  # commit point of an insert
-            self.last_commit_stamp = self._stamp(fresh)
+            self.last_commit_stamp = self._record_change_stamp(fresh)
             if self.changes is not None:
                 self.last_change_position = self.changes.append_change(self.table_id, key)
             self._update_counts(hash32, 1, units)
             return True
-        if self._stamp(at) != stamp:
+        if self._record_change_stamp(at) != stamp:
             return False
-        old_units = self.arena.u32(at + _UNITS)
-        follows = self.arena.u32(at + _NEXT)
+        old_units = self.arena.u32(at + _SLOT_GAUGE_OFFSET)
+        follows = self.arena.u32(at + _SLOT_NEXT_OFFSET)
         if payload is None:
             self.arena.put_u32(link_at, follows)  # commit point of a delete
             if self.changes is not None:
@@ -337,10 +346,10 @@ class SharedHashTable(HashChains):
         else:
             old_size = self.slabs.slot_size(at)
             fresh = self._write_slot(key, hash32, payload, expires_at, units, old_size)
-            self.arena.put_u32(fresh + _NEXT, follows)
-            self.arena.put_u32(fresh + _STATE, _LIVE)
+            self.arena.put_u32(fresh + _SLOT_NEXT_OFFSET, follows)
+            self.arena.put_u32(fresh + _SLOT_STATE_OFFSET, _SLOT_LIVE)
             self.arena.put_u32(link_at, fresh >> 5)  # commit point of a replacement
-            self.last_commit_stamp = self._stamp(fresh)
+            self.last_commit_stamp = self._record_change_stamp(fresh)
             if self.changes is not None:
                 self.last_change_position = self.changes.append_change(self.table_id, key)
             if units != old_units:
@@ -354,12 +363,12 @@ class SharedHashTable(HashChains):
         The record count is approximate and may drift after a crash, so the records are recounted
         before the table is declared full.
         """
-        if self.arena.u64(_RECORDS_AT) >= self.capacity:
+        if self.arena.u64(_RECORD_COUNT_OFFSET) >= self.capacity:
             self.recount_records()
-            if self.arena.u64(_RECORDS_AT) >= self.capacity:
+            if self.arena.u64(_RECORD_COUNT_OFFSET) >= self.capacity:
                 raise TableFull(f"{self.arena.path} holds its {self.capacity} records")
-        if self._steps >= _MAX_CHAIN - 1:
-            raise TableFull(f"{self.arena.path} has a bucket of {_MAX_CHAIN} records")
+        if self._chain_steps_walked >= _MAX_CHAIN_LENGTH - 1:
+            raise TableFull(f"{self.arena.path} has a bucket of {_MAX_CHAIN_LENGTH} records")
         return 0
 
     def _write_slot(
@@ -369,7 +378,7 @@ class SharedHashTable(HashChains):
         payload: bytes,
         expires_at: int,
         units: int,
-        replaces: int,
+        replaced_slot_size: int,
     ) -> int:
         """Write a record into a newly allocated slot and return the slot's offset.
 
@@ -377,24 +386,28 @@ class SharedHashTable(HashChains):
         """
         key_length = len(key)
         length = len(payload)
-        at = self.slabs.allocate_slot(_HEADER + key_length + length, hash32, replaces)
-        self.arena.put_u32(at + _PAYLOAD_LENGTH, length)
-        self.arena.put_u32(at + _UNITS, units)
-        self.arena.put_u32(at + _KEY_LENGTH, key_length)
-        self.arena.put_u64(at + _EXPIRES_AT, expires_at)
-        self.arena.put(at + _HEADER, key)
-        self.arena.put(at + _HEADER + key_length, payload)
-        self.arena.put_u32(at + _CHECKSUM, self.record_checksum(at, key_length + length))
+        at = self.slabs.allocate_slot(
+            _SLOT_HEADER_BYTES + key_length + length, hash32, replaced_slot_size
+        )
+        self.arena.put_u32(at + _PAYLOAD_LENGTH_OFFSET, length)
+        self.arena.put_u32(at + _SLOT_GAUGE_OFFSET, units)
+        self.arena.put_u32(at + _KEY_LENGTH_OFFSET, key_length)
+        self.arena.put_u64(at + _SLOT_EXPIRY_OFFSET, expires_at)
+        self.arena.put(at + _SLOT_HEADER_BYTES, key)
+        self.arena.put(at + _SLOT_HEADER_BYTES + key_length, payload)
+        self.arena.put_u32(
+            at + _SLOT_CHECKSUM_OFFSET, self.record_checksum(at, key_length + length)
+        )
         return at
 
     def _update_counts(self, hash32: int, records: int, units: int) -> int:
         stripe_at = self.stripe_lock_offset(hash32)
         if records != 0:
-            count = self.arena.u32(stripe_at + _COUNT) + records
+            count = self.arena.u32(stripe_at + _STRIPE_RECORD_COUNT_OFFSET) + records
             # negative only after corruption
-            self.arena.put_u32(stripe_at + _COUNT, count & _MASK32)
-            self.arena.add_u64(_RECORDS_AT, records)
-        self.arena.add_unshared_u64(stripe_at + _UNITS_SUM, units)
+            self.arena.put_u32(stripe_at + _STRIPE_RECORD_COUNT_OFFSET, count & _MASK32)
+            self.arena.add_u64(_RECORD_COUNT_OFFSET, records)
+        self.arena.add_unshared_u64(stripe_at + _STRIPE_GAUGE_SUM_OFFSET, units)
         return 0
 
     def free_unlinked_slot(self, at: int, hash32: int) -> bool:
@@ -403,23 +416,25 @@ class SharedHashTable(HashChains):
         The stripe's change counter (epoch) is incremented first, so that a lock-free reader that
         was copying the record retries. The stripe lock must be held.
         """
-        epoch_at = self.stripe_lock_offset(hash32) + _EPOCH
+        epoch_at = self.stripe_lock_offset(hash32) + _STRIPE_EPOCH_OFFSET
         self.arena.put_u32(epoch_at, (self.arena.u32(epoch_at) + 1) & _MASK32)
         return self.slabs.free_slot(at)
 
-    def _read_bucket(self, bucket: int, only_due: bool, now: int) -> list[tuple[bytes, bytes, int]]:
-        epoch_at = self.stripe_lock_offset(bucket) + _EPOCH
-        for _attempt in range(_RETRIES):
+    def _read_bucket(
+        self, bucket: int, only_expired: bool, now: int
+    ) -> list[tuple[bytes, bytes, int]]:
+        epoch_at = self.stripe_lock_offset(bucket) + _STRIPE_EPOCH_OFFSET
+        for _attempt in range(_MAX_LOCK_FREE_READS):
             epoch = self.arena.u32(epoch_at)
-            rows = self._walk_chain(bucket, only_due, now)
+            rows = self._walk_chain(bucket, only_expired, now)
             if rows is not None and self.arena.is_unchanged(epoch_at, epoch):
                 return rows
         self.lock_stripe(bucket & self.stripe_mask)
         try:
-            rows = self._walk_chain(bucket, only_due, now)
+            rows = self._walk_chain(bucket, only_expired, now)
             if rows is None:
                 self.repair_stripe(bucket & self.stripe_mask)
-                rows = self._walk_chain(bucket, only_due, now)
+                rows = self._walk_chain(bucket, only_expired, now)
             return rows or []
         finally:
             self.arena.unlock(self.stripe_lock_offset(bucket))
@@ -433,31 +448,35 @@ class SharedHashTable(HashChains):
         steps = 0
         while at != 0:
             if (
-                steps == _MAX_CHAIN
+                steps == _MAX_CHAIN_LENGTH
                 or self.slabs.slot_size(at) == 0
-                or self.arena.u64(at + _EXPIRES_AT) <= now
+                or self.arena.u64(at + _SLOT_EXPIRY_OFFSET) <= now
             ):
                 return True
             steps += 1
-            at = self.slabs.follow_link(at + _NEXT)
+            at = self.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
         return False
 
     def _walk_chain(
-        self, bucket: int, only_due: bool, now: int
+        self, bucket: int, only_expired: bool, now: int
     ) -> list[tuple[bytes, bytes, int]] | None:
         rows: list[tuple[bytes, bytes, int]] = []
         at = self.slabs.follow_link(self.bucket_head_offset(bucket))
         steps = 0
         while at != 0:
             size = self.slabs.slot_size(at)
-            key_length = self.arena.u32(at + _KEY_LENGTH) if size else 0
-            length = self.arena.u32(at + _PAYLOAD_LENGTH) if size else 0
-            if steps == _MAX_CHAIN or _HEADER + key_length + length > size:
+            key_length = self.arena.u32(at + _KEY_LENGTH_OFFSET) if size else 0
+            length = self.arena.u32(at + _PAYLOAD_LENGTH_OFFSET) if size else 0
+            if steps == _MAX_CHAIN_LENGTH or _SLOT_HEADER_BYTES + key_length + length > size:
                 return None
-            if not only_due or self.arena.u64(at + _EXPIRES_AT) <= now:
-                key = self.arena.copy(at + _HEADER, key_length)
-                payload = b"" if only_due else self.arena.copy(at + _HEADER + key_length, length)
-                rows.append((key, payload, self.arena.u64(at + _EXPIRES_AT)))
+            if not only_expired or self.arena.u64(at + _SLOT_EXPIRY_OFFSET) <= now:
+                key = self.arena.copy(at + _SLOT_HEADER_BYTES, key_length)
+                payload = (
+                    b""
+                    if only_expired
+                    else self.arena.copy(at + _SLOT_HEADER_BYTES + key_length, length)
+                )
+                rows.append((key, payload, self.arena.u64(at + _SLOT_EXPIRY_OFFSET)))
             steps += 1
-            at = self.slabs.follow_link(at + _NEXT)
+            at = self.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
         return rows

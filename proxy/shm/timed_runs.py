@@ -12,7 +12,7 @@ from typing import Final
 
 from proxy.shm.named_words import NamedSharedIntegers
 
-_RUNNER: Final = 0xFFFF
+_RUNNING_PROCESS_MASK: Final = 0xFFFF
 
 
 class PeriodicTaskRuns:
@@ -22,11 +22,11 @@ class PeriodicTaskRuns:
     """
 
     def __init__(self, words: NamedSharedIntegers, row: int) -> None:
-        self._words = words
+        self._task_states = words
         self._arena = words.arena
-        self._row = row
-        for at in words.word_offsets():  # end the runs of this row's previous process
-            self._end(at)
+        self._process_row = row
+        for at in words.integer_offsets():  # end the runs of this row's previous process
+            self._end_own_run(at)
 
     def try_begin_run(
         self, name: bytes, every_ms: int, now_ms: int, is_row_alive: Callable[[int], bool]
@@ -36,20 +36,20 @@ class PeriodicTaskRuns:
         Return True if this process should run it now. That requires that `every_ms` has passed
         since the last run started and that no live process is still running it.
         """
-        at = self._words.find_or_allocate(name)
+        at = self._task_states.find_or_allocate(name)
         word = self._arena.u64(at)
-        runner = word & _RUNNER
+        runner = word & _RUNNING_PROCESS_MASK
         if word and (now_ms < (word >> 16) + every_ms or (runner and is_row_alive(runner - 1))):
             return False
-        return self._arena.compare_swap_u64(at, word, now_ms << 16 | self._row + 1)
+        return self._arena.compare_swap_u64(at, word, now_ms << 16 | self._process_row + 1)
 
     def end_run(self, name: bytes) -> None:
         """Mark this process's run of the named task as finished."""
-        at = self._words.find_offset(name)
+        at = self._task_states.find_offset(name)
         if at:
-            self._end(at)
+            self._end_own_run(at)
 
-    def _end(self, at: int) -> None:
+    def _end_own_run(self, at: int) -> None:
         word = self._arena.u64(at)
-        if word & _RUNNER == self._row + 1:
-            self._arena.compare_swap_u64(at, word, word & ~_RUNNER)
+        if word & _RUNNING_PROCESS_MASK == self._process_row + 1:
+            self._arena.compare_swap_u64(at, word, word & ~_RUNNING_PROCESS_MASK)

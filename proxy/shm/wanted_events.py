@@ -1,4 +1,4 @@
-"""The shared word in which workers list the events that the policy has handlers for."""
+"""A bit mask in shared memory of the events for which the routing policy has handlers."""
 
 from __future__ import annotations
 
@@ -17,24 +17,30 @@ POLICY_EVENT_MESSAGE: Final = 47  # the `InternalMessage` that takes an event to
 # A word in the table of periodic jobs; no job can have this name. The bits of the events lie above
 # the 16 bits in which a job's word names the process that runs it. The top bit keeps the word from
 # being reused, because the table reuses the smallest word when it is full.
-_WANTED_EVENTS: Final = b"@events"
-_FIRST_BIT: Final = 16
-_IN_USE: Final = 1 << 62
+_WANTED_EVENTS_KEY: Final = b"@events"
+_EVENT_MASK_SHIFT: Final = 16
+_IN_USE_BIT: Final = 1 << 62
 
 
-def publish_wanted_events(words: NamedSharedIntegers, names: Iterable[str]) -> None:
+def publish_wanted_events(shared_integers: NamedSharedIntegers, names: Iterable[str]) -> None:
     """Store in shared memory the names of the events for which the policy has handlers.
 
     The timekeeper process needs this list because it does not load the policy itself.
     """
-    bits = sum(1 << _FIRST_BIT + EVENT_NAMES.index(name) for name in names)
-    offset = words.find_or_allocate(_WANTED_EVENTS) if bits else words.find_offset(_WANTED_EVENTS)
+    bits = sum(1 << _EVENT_MASK_SHIFT + EVENT_NAMES.index(name) for name in names)
+    offset = (
+        shared_integers.find_or_allocate(_WANTED_EVENTS_KEY)
+        if bits
+        else shared_integers.find_offset(_WANTED_EVENTS_KEY)
+    )
     if offset:
-        words.arena.compare_swap_u64(offset, words.arena.u64(offset), bits | _IN_USE)
+        shared_integers.arena.compare_swap_u64(
+            offset, shared_integers.arena.u64(offset), bits | _IN_USE_BIT
+        )
 
 
-def read_wanted_events(words: NamedSharedIntegers) -> frozenset[str]:
+def read_wanted_events(shared_integers: NamedSharedIntegers) -> frozenset[str]:
     """Return the names of the events for which the policy has handlers."""
-    offset = words.find_offset(_WANTED_EVENTS)
-    bits = words.arena.u64(offset) >> _FIRST_BIT if offset else 0
+    offset = shared_integers.find_offset(_WANTED_EVENTS_KEY)
+    bits = shared_integers.arena.u64(offset) >> _EVENT_MASK_SHIFT if offset else 0
     return frozenset(name for bit, name in enumerate(EVENT_NAMES) if bits >> bit & 1)

@@ -15,9 +15,9 @@ def mutable_copy(record: bytes) -> bytearray:
     return bytearray(record)
 
 
-def frozen_copy(draft: bytearray) -> bytes:
+def frozen_copy(buffer: bytearray) -> bytes:
     """Return an immutable copy of a buffer."""
-    return bytes(draft)
+    return bytes(buffer)
 
 
 def get_u16(p: bytes | bytearray, at: int) -> int:

@@ -28,18 +28,18 @@ KIND: Final = b"places"
 LAYOUT: Final = "u32 version stopping | 64 each: u32 generation order phase seen live, u64 x 2"
 MAX_WORKER_SLOTS: Final = 192  # three generations of the maximum number of workers
 
-_VERSION_AT: Final = layout.HEADER_BYTES
-_STOPPING_AT: Final = _VERSION_AT + 4
-_SLOTS_AT: Final = _VERSION_AT + layout.CACHE_LINE_BYTES
+_TABLE_VERSION_OFFSET: Final = layout.HEADER_BYTES
+_IS_STOPPING_OFFSET: Final = _TABLE_VERSION_OFFSET + 4
+_WORKER_SLOTS_OFFSET: Final = _TABLE_VERSION_OFFSET + layout.CACHE_LINE_BYTES
 _SLOT_BYTES: Final = layout.CACHE_LINE_BYTES
-_GENERATION: Final = 0
-_COMMAND: Final = 4
-_PHASE: Final = 8
-_SEEN: Final = 12
-_LIVE: Final = 16
-_LISTENERS: Final = 24
-_DROPS: Final = 32
-_UNKNOWN: Final = 1 << 63  # marks an unset drop count
+_GENERATION_OFFSET: Final = 0
+_COMMAND_OFFSET: Final = 4
+_PHASE_OFFSET: Final = 8
+_ACKED_VERSION_OFFSET: Final = 12
+_ACTIVE_CALLS_OFFSET: Final = 16
+_LISTENER_MASK_OFFSET: Final = 24
+_DROP_BASELINE_OFFSET: Final = 32
+_DROP_BASELINE_UNSET: Final = 1 << 63  # marks an unset drop count
 _MASK64: Final = (1 << 64) - 1
 
 
@@ -84,7 +84,7 @@ class WorkerTable:
     @staticmethod
     def create(path: str | None = None) -> WorkerTable:
         """Create a table without workers; anonymous shared memory if `path` is None."""
-        size = _SLOTS_AT + MAX_WORKER_SLOTS * _SLOT_BYTES
+        size = _WORKER_SLOTS_OFFSET + MAX_WORKER_SLOTS * _SLOT_BYTES
         arena = layout.allocate_shared_file(path, size)
         layout.write_header(arena, KIND, LAYOUT, (MAX_WORKER_SLOTS,))
         return WorkerTable(arena)
@@ -96,120 +96,124 @@ class WorkerTable:
         layout.raise_if_header_mismatch(
             arena,
             header.geometry[0] != MAX_WORKER_SLOTS
-            or arena.size != _SLOTS_AT + MAX_WORKER_SLOTS * _SLOT_BYTES,
+            or arena.size != _WORKER_SLOTS_OFFSET + MAX_WORKER_SLOTS * _SLOT_BYTES,
         )
         return WorkerTable(arena)
 
     @property
     def version(self) -> int:
         """A counter that the supervisor increments to make the workers reread this table."""
-        return self.arena.u32(_VERSION_AT)
+        return self.arena.u32(_TABLE_VERSION_OFFSET)
 
     # -- written by the supervisor -----------------------------------------------------------------
 
     def announce_change(self) -> int:
         """Increment the version so that all workers reread the table; return the new version."""
         version = self.version + 1 & 0xFFFFFFFF
-        self.arena.put_u32(_VERSION_AT, version)
+        self.arena.put_u32(_TABLE_VERSION_OFFSET, version)
         return version
 
-    def init_slot(self, place: int, generation: int, order: WorkerCommand) -> None:
-        """Initialise the slot with the index `place` for a new worker and set its first command.
+    def init_slot(self, worker_slot: int, generation: int, command: WorkerCommand) -> None:
+        """Initialise the slot with the index `worker_slot` for a new worker and set its first
+        command.
 
         `generation` identifies the set of workers that it belongs to.
         """
-        at = _slot_offset(place)
-        self.arena.put_u32(at + _GENERATION, generation)
-        self.arena.put_u32(at + _LIVE, 0)
-        self.arena.put_u64(at + _LISTENERS, 0)
-        self.arena.put_u64(at + _DROPS, _UNKNOWN)
-        self.reset_phase(place)
-        self.set_command(place, order)
+        at = _slot_offset(worker_slot)
+        self.arena.put_u32(at + _GENERATION_OFFSET, generation)
+        self.arena.put_u32(at + _ACTIVE_CALLS_OFFSET, 0)
+        self.arena.put_u64(at + _LISTENER_MASK_OFFSET, 0)
+        self.arena.put_u64(at + _DROP_BASELINE_OFFSET, _DROP_BASELINE_UNSET)
+        self.reset_phase(worker_slot)
+        self.set_command(worker_slot, command)
 
-    def reset_phase(self, place: int) -> None:
+    def reset_phase(self, worker_slot: int) -> None:
         """Reset the state that a worker reports to the supervisor when a new process starts.
 
         Its lifecycle phase becomes `BEGINNING`, and all changes to the table so far count as
         acknowledged.
         """
-        at = _slot_offset(place)
-        self.arena.put_u32(at + _PHASE, WorkerPhase.BEGINNING)
-        self.arena.put_u32(at + _SEEN, self.version)
+        at = _slot_offset(worker_slot)
+        self.arena.put_u32(at + _PHASE_OFFSET, WorkerPhase.BEGINNING)
+        self.arena.put_u32(at + _ACKED_VERSION_OFFSET, self.version)
 
-    def set_command(self, place: int, order: WorkerCommand) -> None:
+    def set_command(self, worker_slot: int, command: WorkerCommand) -> None:
         """Set the command for the worker in a slot."""
-        self.arena.put_u32(_slot_offset(place) + _COMMAND, order)
+        self.arena.put_u32(_slot_offset(worker_slot) + _COMMAND_OFFSET, command)
 
     def set_stopping(self) -> None:
         """Flag that the server is stopping, so workers need not wait for retransmissions."""
-        self.arena.put_u32(_STOPPING_AT, 1)
+        self.arena.put_u32(_IS_STOPPING_OFFSET, 1)
 
-    def set_retained_listeners(self, place: int, listeners: int) -> None:
+    def set_retained_listeners(self, worker_slot: int, listeners: int) -> None:
         """Set which listening sockets a draining worker must continue to read.
 
         `listeners` is a bit mask that uses that worker's own listener indexes.
         """
-        self.arena.put_u64(_slot_offset(place) + _LISTENERS, listeners)
+        self.arena.put_u64(_slot_offset(worker_slot) + _LISTENER_MASK_OFFSET, listeners)
 
     # -- written by the worker ---------------------------------------------------------------------
 
-    def report_phase(self, place: int, phase: WorkerPhase, live: int = 0) -> None:
+    def report_phase(self, worker_slot: int, phase: WorkerPhase, active_calls: int = 0) -> None:
         """Report a worker's phase and its number of active calls."""
-        self.arena.put_u32(_slot_offset(place) + _LIVE, min(live, 0xFFFFFFFF))
-        self.arena.put_u32(_slot_offset(place) + _PHASE, phase)
+        self.arena.put_u32(
+            _slot_offset(worker_slot) + _ACTIVE_CALLS_OFFSET, min(active_calls, 0xFFFFFFFF)
+        )
+        self.arena.put_u32(_slot_offset(worker_slot) + _PHASE_OFFSET, phase)
 
-    def set_socket_drop_baseline(self, place: int, before: int) -> None:
+    def set_socket_drop_baseline(self, worker_slot: int, drop_count: int) -> None:
         """Store the number of datagrams that the kernel had dropped on a worker's sockets so far.
 
         Later drops are counted relative to this baseline. If the worker is killed, its successor
         continues from this value.
         """
-        self.arena.put_u64(_slot_offset(place) + _DROPS, before & _MASK64)
+        self.arena.put_u64(_slot_offset(worker_slot) + _DROP_BASELINE_OFFSET, drop_count & _MASK64)
 
-    def socket_drop_baseline(self, place: int) -> int | None:
+    def socket_drop_baseline(self, worker_slot: int) -> int | None:
         """Return the stored baseline drop count of a worker's sockets, or None if unset."""
-        word = self.arena.u64(_slot_offset(place) + _DROPS)
-        if word == _UNKNOWN:
+        word = self.arena.u64(_slot_offset(worker_slot) + _DROP_BASELINE_OFFSET)
+        if word == _DROP_BASELINE_UNSET:
             return None
-        return word if word < _UNKNOWN else word - _MASK64 - 1
+        return word if word < _DROP_BASELINE_UNSET else word - _MASK64 - 1
 
-    def acknowledge_version(self, place: int, version: int) -> None:
+    def acknowledge_version(self, worker_slot: int, version: int) -> None:
         """Tell the supervisor that a worker has applied this table's changes up to `version`."""
-        self.arena.put_u32(_slot_offset(place) + _SEEN, version)
+        self.arena.put_u32(_slot_offset(worker_slot) + _ACKED_VERSION_OFFSET, version)
 
     # -- read by any process -----------------------------------------------------------------------
 
-    def get_command(self, place: int) -> WorkerCommand:
+    def get_command(self, worker_slot: int) -> WorkerCommand:
         """Return the current command for the worker in a slot."""
-        return WorkerCommand(self.arena.u32(_slot_offset(place) + _COMMAND))
+        return WorkerCommand(self.arena.u32(_slot_offset(worker_slot) + _COMMAND_OFFSET))
 
     @property
     def is_stopping(self) -> bool:
         """True if the server is shutting down."""
-        return self.arena.u32(_STOPPING_AT) != 0
+        return self.arena.u32(_IS_STOPPING_OFFSET) != 0
 
-    def phase(self, place: int) -> WorkerPhase:
+    def phase(self, worker_slot: int) -> WorkerPhase:
         """Return the phase that the worker in a slot has reported."""
-        return WorkerPhase(self.arena.u32(_slot_offset(place) + _PHASE))
+        return WorkerPhase(self.arena.u32(_slot_offset(worker_slot) + _PHASE_OFFSET))
 
-    def acknowledged_version(self, place: int) -> int:
+    def acknowledged_version(self, worker_slot: int) -> int:
         """Return the version of the worker table up to which a worker has applied all changes."""
-        return self.arena.u32(_slot_offset(place) + _SEEN)
+        return self.arena.u32(_slot_offset(worker_slot) + _ACKED_VERSION_OFFSET)
 
-    def active_calls(self, place: int) -> int:
+    def active_calls(self, worker_slot: int) -> int:
         """Return the number of calls that a draining worker still has."""
-        return self.arena.u32(_slot_offset(place) + _LIVE)
+        return self.arena.u32(_slot_offset(worker_slot) + _ACTIVE_CALLS_OFFSET)
 
-    def retained_listeners(self, place: int) -> int:
+    def retained_listeners(self, worker_slot: int) -> int:
         """Return the bit mask of listeners that a draining worker still reads."""
-        return self.arena.u64(_slot_offset(place) + _LISTENERS)
+        return self.arena.u64(_slot_offset(worker_slot) + _LISTENER_MASK_OFFSET)
 
     def generation(self, place: int) -> int:
-        """Return the generation of a slot's worker, which identifies those started with it.
+        """Return the generation of the worker in the slot `place`.
 
-        The value is meaningless for an empty slot.
+        Workers that were started together have the same generation number. The value is meaningless
+        for an empty slot.
         """
-        return self.arena.u32(_slot_offset(place) + _GENERATION)
+        return self.arena.u32(_slot_offset(place) + _GENERATION_OFFSET)
 
     def active_slots(self) -> list[int]:
         """Return the slots whose workers handle calls, including those that are draining."""
@@ -229,7 +233,7 @@ class WorkerTable:
         return self._slot_cache
 
 
-def _slot_offset(place: int) -> int:
-    if not 0 <= place < MAX_WORKER_SLOTS:
-        raise ShmError(f"there is no place {place}")
-    return _SLOTS_AT + place * _SLOT_BYTES
+def _slot_offset(worker_slot: int) -> int:
+    if not 0 <= worker_slot < MAX_WORKER_SLOTS:
+        raise ShmError(f"there is no place {worker_slot}")
+    return _WORKER_SLOTS_OFFSET + worker_slot * _SLOT_BYTES

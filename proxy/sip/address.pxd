@@ -19,9 +19,9 @@ cdef class Address:
     cdef public bytes via_flow_text
 
 
-cdef dict _by_text
-cdef dict _by_sockaddr
-cdef list _recent
+cdef dict _cache_by_text
+cdef dict _cache_by_sockaddr
+cdef list _recent_addresses
 
 @cython.locals(found=Address, text=bytes, raw=bytes)
 cpdef Address parse_address(bytes host, int port)
@@ -30,8 +30,8 @@ cpdef Address address_from_sockaddr(bytes raw)
 cpdef Address address_with_transport(
     Address address, int transport, unsigned long long flow=*, bytes name=*
 )
-cpdef Address address_from_uri_target(bytes reach)
-cdef bytes _sockaddr(str text, int port)
+cpdef Address address_from_uri_target(bytes uri_target)
+cdef bytes _ipv6_sockaddr(str text, int port)
 @cython.locals(made=Address, family=int, bracketed=bytes, tail=bytes)
 cdef Address _build_address(bytes raw)
-cdef _parse_transport_suffix(Address made, bytes tail)
+cdef _parse_transport_suffix(Address address, bytes suffix)

@@ -16,19 +16,19 @@ from proxy.constants import TRANSPORT_NAMES, UDP
 
 _FAMILY_V4 = 2  # Linux AF_INET, AF_INET6
 _FAMILY_V6 = 10
-_TAIL = struct.Struct("<BQ")
+_TRANSPORT_SUFFIX_STRUCT = struct.Struct("<BQ")
 _SOCKADDR_IN = struct.Struct("=H6B8x")
-_GROUPS = struct.Struct("!8H")
+_IPV6_GROUPS_STRUCT = struct.Struct("!8H")
 # With more peers than the caches hold, most addresses are converted anew, and ipaddress is slow.
 _OCTET_TEXTS = tuple(b"%d" % number for number in range(256))
-_OCTETS = {text: number for number, text in enumerate(_OCTET_TEXTS)}
-_ZERO_RUNS = tuple(b":0" * length + b":" for length in range(8, 1, -1))
+_OCTET_BY_TEXT = {text: number for number, text in enumerate(_OCTET_TEXTS)}
+_IPV6_ZERO_RUNS = tuple(b":0" * length + b":" for length in range(8, 1, -1))
 _IPV4_MAPPED = bytes(10) + b"\xff\xff"
-_MAX_CACHED = 65_536  # cache size; it is cleared when full, so a flood cannot grow it
+_MAX_CACHED_ADDRESSES = 65_536  # cache size; it is cleared when full, so a flood cannot grow it
 
-_by_text: dict[tuple[bytes, int], Address] = {}
-_by_sockaddr: dict[bytes, Address] = {}
-_recent: list[Address | None] = [None] * 256  # front cache that avoids hashing the bytes
+_cache_by_text: dict[tuple[bytes, int], Address] = {}
+_cache_by_sockaddr: dict[bytes, Address] = {}
+_recent_addresses: list[Address | None] = [None] * 256  # front cache that avoids hashing the bytes
 
 
 @cython.no_gc
@@ -94,7 +94,7 @@ class Address:
 
 def parse_address(host: bytes, port: int) -> Address:
     """Return the cached `Address` for an IP literal and port; raise ValueError if invalid."""
-    found = _by_text.get((host, port))
+    found = _cache_by_text.get((host, port))
     if found is not None:
         return found
     if not 0 <= port <= 65535:
@@ -105,15 +105,17 @@ def parse_address(host: bytes, port: int) -> Address:
         raise ValueError(f"{host!r} is not an IP address")
     try:
         if b":" in text:
-            raw = _sockaddr(text.replace(b":::", b"::").decode("ascii"), port)  # RFC 5118 §4.10
+            raw = _ipv6_sockaddr(
+                text.replace(b":::", b"::").decode("ascii"), port
+            )  # RFC 5118 §4.10
         else:
             raw = _ipv4_sockaddr(text, port)
     except (AddressValueError, UnicodeDecodeError) as error:
         raise ValueError(f"{host!r} is not an IP address") from error
     found = address_from_sockaddr(raw)
-    if len(_by_text) >= _MAX_CACHED:
-        _by_text.clear()
-    _by_text[(host, port)] = found
+    if len(_cache_by_text) >= _MAX_CACHED_ADDRESSES:
+        _cache_by_text.clear()
+    _cache_by_text[(host, port)] = found
     return found
 
 
@@ -125,17 +127,17 @@ def address_from_sockaddr(raw: bytes) -> Address:
         return _build_address(raw)  # raises ValueError
     # Hash the port and the last bytes of the IPv4 or IPv6 host.
     slot = (p[3] + 31 * p[2] + 7 * p[7] + 113 * p[6] + 13 * p[size - 5]) & 255
-    found = _recent[slot]
+    found = _recent_addresses[slot]
     if found is not None and found.sockaddr == raw:
         return found
-    found = _by_sockaddr.get(raw)
+    found = _cache_by_sockaddr.get(raw)
     if found is not None:
-        _recent[slot] = found
+        _recent_addresses[slot] = found
         return found
     found = _build_address(raw)
-    if len(_by_sockaddr) >= _MAX_CACHED:
-        _by_sockaddr.clear()
-    _by_sockaddr[raw] = _recent[slot] = found
+    if len(_cache_by_sockaddr) >= _MAX_CACHED_ADDRESSES:
+        _cache_by_sockaddr.clear()
+    _cache_by_sockaddr[raw] = _recent_addresses[slot] = found
     return found
 
 
@@ -154,12 +156,12 @@ def address_with_transport(
 def sockaddr_with_transport(address: Address, transport: int, flow: int = 0) -> bytes:
     """Return the raw sockaddr for another transport and flow, without creating an `Address`."""
     raw = address.sockaddr[: 28 if address.is_v6 else 16]
-    return raw if transport == UDP else raw + _TAIL.pack(transport, flow)
+    return raw if transport == UDP else raw + _TRANSPORT_SUFFIX_STRUCT.pack(transport, flow)
 
 
-def address_from_uri_target(reach: bytes) -> Address | None:
+def address_from_uri_target(uri_target: bytes) -> Address | None:
     """Parse "host:port;transport=...[;flow=...]" into an address; None for any other text."""
-    hostport, _, params = reach.partition(b";transport=")
+    hostport, _, params = uri_target.partition(b";transport=")
     transport, _, flow = params.partition(b";flow=")
     if transport not in TRANSPORT_NAMES:
         return None
@@ -173,7 +175,7 @@ def address_from_uri_target(reach: bytes) -> Address | None:
         return None
 
 
-def _sockaddr(text: str, port: int) -> bytes:
+def _ipv6_sockaddr(text: str, port: int) -> bytes:
     """Return the sockaddr_in6 of an IPv6 address."""
     return struct.pack("=H", _FAMILY_V6) + struct.pack(
         "!HI16sI", port, 0, IPv6Address(text).packed, 0
@@ -182,7 +184,7 @@ def _sockaddr(text: str, port: int) -> bytes:
 
 def _ipv4_sockaddr(text: bytes, port: int) -> bytes:
     """Return the sockaddr_in of four decimal octets without leading zeros."""
-    octets = [_OCTETS.get(part) for part in text.split(b".")]
+    octets = [_OCTET_BY_TEXT.get(part) for part in text.split(b".")]
     if len(octets) != 4 or None in octets:
         raise AddressValueError("not four octets")
     return _SOCKADDR_IN.pack(_FAMILY_V4, port >> 8, port & 0xFF, *octets)
@@ -192,8 +194,8 @@ def _format_ipv6(packed: bytes) -> bytes:
     """Return the canonical text of an IPv6 address (RFC 5952 §4)."""
     if packed.startswith(_IPV4_MAPPED):  # its form depends on the Python version, as in URIs
         return IPv6Address(packed).compressed.encode("ascii")
-    text = b":%x:%x:%x:%x:%x:%x:%x:%x:" % _GROUPS.unpack(packed)
-    for zeros in _ZERO_RUNS:
+    text = b":%x:%x:%x:%x:%x:%x:%x:%x:" % _IPV6_GROUPS_STRUCT.unpack(packed)
+    for zeros in _IPV6_ZERO_RUNS:
         if zeros in text:
             before, _, after = text.partition(zeros)
             return before[1:] + b"::" + after[:-1]
@@ -231,19 +233,19 @@ def _build_address(raw: bytes) -> Address:
     made.flow = 0
     made.name = b""
     made.via_flow_text = b""
-    if len(tail) >= _TAIL.size:
+    if len(tail) >= _TRANSPORT_SUFFIX_STRUCT.size:
         _parse_transport_suffix(made, tail)
     return made
 
 
-def _parse_transport_suffix(made: Address, tail: bytes) -> None:
-    transport, flow = _TAIL.unpack_from(tail)
+def _parse_transport_suffix(address: Address, suffix: bytes) -> None:
+    transport, flow = _TRANSPORT_SUFFIX_STRUCT.unpack_from(suffix)
     if not UDP < transport < len(TRANSPORT_NAMES):
         raise ValueError(f"there is no transport {transport}")
-    made.transport = transport
-    made.flow = flow
-    made.name = tail[_TAIL.size :]
-    made.sockaddr += tail
-    made.uri_target += b";transport=" + TRANSPORT_NAMES[transport]
+    address.transport = transport
+    address.flow = flow
+    address.name = suffix[_TRANSPORT_SUFFIX_STRUCT.size :]
+    address.sockaddr += suffix
+    address.uri_target += b";transport=" + TRANSPORT_NAMES[transport]
     if flow:
-        made.uri_target += b";flow=%x" % flow
+        address.uri_target += b";flow=%x" % flow

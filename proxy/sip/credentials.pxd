@@ -13,11 +13,11 @@ from proxy.sip.grammar cimport (
     skip_lws,
 )
 
-cdef int _USERNAME_BYTES, _REALM_BYTES, _NONCE_BYTES, _URI_BYTES, _PARAMS
-cdef int _USERNAME, _REALM, _NONCE, _URI, _RESPONSE, _ALGORITHM
-cdef int _CNONCE, _OPAQUE, _QOP, _NC, _USERNAME_STAR
+cdef int _MAX_USERNAME_BYTES, _MAX_REALM_BYTES, _MAX_NONCE_BYTES, _MAX_URI_BYTES, _MAX_PARAMS
+cdef int _USERNAME_INDEX, _REALM_INDEX, _NONCE_INDEX, _URI_INDEX, _RESPONSE_INDEX, _ALGORITHM_INDEX
+cdef int _CNONCE_INDEX, _OPAQUE_INDEX, _QOP_INDEX, _NC_INDEX, _USERNAME_STAR_INDEX
 cdef dict _ALGORITHM_IDS
-cdef tuple _SIZES
+cdef tuple _RESPONSE_HEX_LENGTHS
 cdef tuple _PARAM_NAMES
 cdef dict _QOPS
 
@@ -37,19 +37,19 @@ cdef class Credentials:
     cdef readonly bytes cnonce
 
 
-@cython.locals(p=Bytes, out="int[24]", end=int, i=int, count=int, slot=int, found=list)
+@cython.locals(p=Bytes, out="int[24]", end=int, i=int, count=int, slot=int, param_values=list)
 cpdef Credentials parse_credentials(bytes value)
 @cython.locals(length=int, slot=int, first=int)
 cdef int _param_index(Bytes p, int start, int end) except -2
 @cython.locals(text=bytes)
 cdef bytes _unquote_value(bytes value, Bytes p, int start, int end)
 @cython.locals(made=Credentials, algorithm=bytes)
-cdef Credentials _build_credentials(list found)
+cdef Credentials _build_credentials(list param_values)
 @cython.locals(text=bytes)
-cdef bytes _required_param(list found, int slot, str name, int limit)
+cdef bytes _required_param(list param_values, int index, str name, int limit)
 @cython.locals(p=Bytes, i=int)
 cdef int _check_username(bytes username) except -1
 @cython.locals(p=Bytes, i=int)
 cdef int _check_hex(bytes text, int size, str name) except -1
 @cython.locals(qop=bytes)
-cdef int _read_qop(Credentials made, list found) except -1
+cdef int _read_qop(Credentials credentials, list param_values) except -1

@@ -23,18 +23,25 @@ if not cython.compiled:
         slice_bytes,
     )
 
-_USERNAME_BYTES = bounds.AOR_BYTES
-_REALM_BYTES = bounds.AOR_BYTES
-_NONCE_BYTES = bounds.NONCE_BYTES
-_URI_BYTES = bounds.URI_BYTES
-_PARAMS = bounds.MAX_PARAMS
+_MAX_USERNAME_BYTES = bounds.AOR_BYTES
+_MAX_REALM_BYTES = bounds.AOR_BYTES
+_MAX_NONCE_BYTES = bounds.NONCE_BYTES
+_MAX_URI_BYTES = bounds.URI_BYTES
+_MAX_PARAMS = bounds.MAX_PARAMS
 _ALGORITHM_IDS = {name.lower(): number for number, name in DIGEST_NAMES.items()}
-_SIZES = RESPONSE_HEX_LENGTHS
+_RESPONSE_HEX_LENGTHS = RESPONSE_HEX_LENGTHS
 _QOPS = {b"auth": 1, b"auth-int": 2}
 
 # Indexes in `found` of the parameters that are read.
-_USERNAME, _REALM, _NONCE, _URI, _RESPONSE, _ALGORITHM = 0, 1, 2, 3, 4, 5
-_CNONCE, _OPAQUE, _QOP, _NC, _USERNAME_STAR = 6, 7, 8, 9, 10
+_USERNAME_INDEX, _REALM_INDEX, _NONCE_INDEX, _URI_INDEX, _RESPONSE_INDEX, _ALGORITHM_INDEX = (
+    0,
+    1,
+    2,
+    3,
+    4,
+    5,
+)
+_CNONCE_INDEX, _OPAQUE_INDEX, _QOP_INDEX, _NC_INDEX, _USERNAME_STAR_INDEX = 6, 7, 8, 9, 10
 _PARAM_NAMES = (
     *(b"username", b"realm", b"nonce", b"uri", b"response", b"algorithm"),
     *(b"cnonce", b"opaque", b"qop", b"nc", b"username*"),
@@ -83,7 +90,7 @@ def parse_credentials(value: bytes) -> Credentials | None:
     end = len(value)
     if not equals_ignore_case(p, 0, min(6, end), b"digest") or (end > 6 and not LWS[p[6]]):
         return None
-    found: list[bytes | None] = [None] * 11
+    param_values: list[bytes | None] = [None] * 11
     count = 0
     i = skip_lws(p, 6, end)
     while i < end:
@@ -91,7 +98,7 @@ def parse_credentials(value: bytes) -> Credentials | None:
             i = skip_lws(p, i + 1, end)
             continue
         count += 1
-        if count > _PARAMS:
+        if count > _MAX_PARAMS:
             raise BadMessage("Credentials with too many parameters")
         i = scan_param(p, i, end, out)
         if out[22] < 0 or out[22] == out[23]:
@@ -101,10 +108,10 @@ def parse_credentials(value: bytes) -> Credentials | None:
         slot = _param_index(p, out[20], out[21])
         if slot < 0:
             continue
-        if found[slot] is not None:
+        if param_values[slot] is not None:
             raise BadMessage("Credentials with a duplicate parameter")
-        found[slot] = _unquote_value(value, p, out[22], out[23])
-    return _build_credentials(found)
+        param_values[slot] = _unquote_value(value, p, out[22], out[23])
+    return _build_credentials(param_values)
 
 
 def _param_index(p: bytes, start: int, end: int) -> int:
@@ -116,17 +123,17 @@ def _param_index(p: bytes, start: int, end: int) -> int:
     first = p[start] | 32
     slot = -1
     if length == 8:
-        slot = _USERNAME if first == ord("u") else _RESPONSE
+        slot = _USERNAME_INDEX if first == ord("u") else _RESPONSE_INDEX
     elif length == 5:
-        slot = _REALM if first == ord("r") else _NONCE
+        slot = _REALM_INDEX if first == ord("r") else _NONCE_INDEX
     elif length == 3:
-        slot = _URI if first == ord("u") else _QOP
+        slot = _URI_INDEX if first == ord("u") else _QOP_INDEX
     elif length == 6:
-        slot = _CNONCE if first == ord("c") else _OPAQUE
+        slot = _CNONCE_INDEX if first == ord("c") else _OPAQUE_INDEX
     elif length == 9:
-        slot = _ALGORITHM if first == ord("a") else _USERNAME_STAR
+        slot = _ALGORITHM_INDEX if first == ord("a") else _USERNAME_STAR_INDEX
     elif length == 2:
-        slot = _NC
+        slot = _NC_INDEX
     return slot if slot >= 0 and equals_ignore_case(p, start, end, _PARAM_NAMES[slot]) else -1
 
 
@@ -140,29 +147,29 @@ def _unquote_value(value: bytes, p: bytes, start: int, end: int) -> bytes:
     return slice_bytes(value, start, end)
 
 
-def _build_credentials(found: list[bytes | None]) -> Credentials:
+def _build_credentials(param_values: list[bytes | None]) -> Credentials:
     """Validate the collected parameters and build `Credentials` from them."""
     made = Credentials.__new__(Credentials)
-    if found[_USERNAME_STAR] is not None:  # RFC 7616 §3.4; not in SIP (RFC 8760 §2.7)
+    if param_values[_USERNAME_STAR_INDEX] is not None:  # RFC 7616 §3.4; not in SIP (RFC 8760 §2.7)
         raise BadMessage("Credentials with a username*")
-    made.username = _required_param(found, _USERNAME, "username", _USERNAME_BYTES)
-    made.realm = _required_param(found, _REALM, "realm", _REALM_BYTES)
-    made.nonce = _required_param(found, _NONCE, "nonce", _NONCE_BYTES)
-    made.uri = _required_param(found, _URI, "uri", _URI_BYTES)
-    made.response = _required_param(found, _RESPONSE, "response", 64).lower()
+    made.username = _required_param(param_values, _USERNAME_INDEX, "username", _MAX_USERNAME_BYTES)
+    made.realm = _required_param(param_values, _REALM_INDEX, "realm", _MAX_REALM_BYTES)
+    made.nonce = _required_param(param_values, _NONCE_INDEX, "nonce", _MAX_NONCE_BYTES)
+    made.uri = _required_param(param_values, _URI_INDEX, "uri", _MAX_URI_BYTES)
+    made.response = _required_param(param_values, _RESPONSE_INDEX, "response", 64).lower()
     if not made.username:
         raise BadMessage("Credentials with an empty username")
     _check_username(made.username)
-    algorithm = found[_ALGORITHM]
+    algorithm = param_values[_ALGORITHM_INDEX]
     made.algorithm = 1 if algorithm is None else _ALGORITHM_IDS.get(algorithm.lower(), 0)
     if made.response and made.algorithm:
-        _check_hex(made.response, _SIZES[made.algorithm], "response")
-    _read_qop(made, found)
+        _check_hex(made.response, _RESPONSE_HEX_LENGTHS[made.algorithm], "response")
+    _read_qop(made, param_values)
     return made
 
 
-def _required_param(found: list[bytes | None], slot: int, name: str, limit: int) -> bytes:
-    text = found[slot]
+def _required_param(param_values: list[bytes | None], index: int, name: str, limit: int) -> bytes:
+    text = param_values[index]
     if text is None:
         raise BadMessage(f"Credentials without a {name}")
     if len(text) > limit:
@@ -197,21 +204,21 @@ def _check_hex(text: bytes, size: int, name: str) -> int:
     return 0
 
 
-def _read_qop(made: Credentials, found: list[bytes | None]) -> int:
+def _read_qop(credentials: Credentials, param_values: list[bytes | None]) -> int:
     """Read qop and the nc and cnonce parameters that it requires (RFC 7616 §3.4)."""
-    qop = found[_QOP]
-    made.qop = made.nc = 0
-    made.qop_text = made.nc_text = made.cnonce = b""
+    qop = param_values[_QOP_INDEX]
+    credentials.qop = credentials.nc = 0
+    credentials.qop_text = credentials.nc_text = credentials.cnonce = b""
     if qop is None:
         return 0
-    made.qop_text = qop
-    made.qop = _QOPS.get(qop.lower(), 0)
-    if made.qop == 0:
+    credentials.qop_text = qop
+    credentials.qop = _QOPS.get(qop.lower(), 0)
+    if credentials.qop == 0:
         raise BadMessage("Credentials with a qop that is neither auth nor auth-int")
-    made.cnonce = _required_param(found, _CNONCE, "cnonce", _NONCE_BYTES)
-    made.nc_text = _required_param(found, _NC, "nc", 8)
-    _check_hex(made.nc_text, 8, "nc")
-    made.nc = int(made.nc_text, 16)
-    if made.nc == 0:
+    credentials.cnonce = _required_param(param_values, _CNONCE_INDEX, "cnonce", _MAX_NONCE_BYTES)
+    credentials.nc_text = _required_param(param_values, _NC_INDEX, "nc", 8)
+    _check_hex(credentials.nc_text, 8, "nc")
+    credentials.nc = int(credentials.nc_text, 16)
+    if credentials.nc == 0:
         raise BadMessage("Credentials with an nc of 0")
     return 0

@@ -6,12 +6,12 @@ from proxy.sip.credentials cimport Credentials
 from proxy.sip.draft cimport BytesBuilder
 
 cdef int _MAX_CACHED_TEXT_BYTES, _AUTH_INT, _HA2_CACHE_SIZE
-cdef tuple _HASH_OF
-cdef tuple _HASH
-cdef object _IS_SESS
+cdef tuple _HASH_BY_ALGORITHM
+cdef tuple _HASH_FUNCTIONS
+cdef object _SESS_ALGORITHMS
 cdef BytesBuilder _draft
 
-cpdef bytes compute_ha1(int kind, bytes username, bytes realm, bytes password)
+cpdef bytes compute_ha1(int hash_index, bytes username, bytes realm, bytes password)
 cpdef tuple compute_all_ha1s(bytes username, bytes realm, bytes password)
 @cython.locals(draft=BytesBuilder)
 cpdef bytes build_challenge(bytes realm, bytes nonce, int algorithm, bytes qop, bint stale)
@@ -23,9 +23,10 @@ cdef class DigestVerifier:
     cdef tuple _ha2_caches
 
     @cython.locals(kind=int, a2=bytes, text=bytes)
-    cpdef bytes expected_response(self, Credentials given, bytes method, bytes body, bytes ha1)
+    cpdef bytes expected_response(self, Credentials credentials, bytes method, bytes body,
+        bytes ha1)
     cpdef bint is_response_correct(
-        self, Credentials given, bytes method, bytes body, bytes ha1
+        self, Credentials credentials, bytes method, bytes body, bytes ha1
     ) except *
     @cython.locals(text=bytes, known=dict, a2=bytes)
-    cdef bytes _ha2(self, Credentials given, int kind, bytes method, bytes body)
+    cdef bytes _ha2(self, Credentials credentials, int hash_index, bytes method, bytes body)

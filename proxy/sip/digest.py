@@ -20,10 +20,10 @@ from proxy.sip.draft import BytesBuilder
 
 _MAX_CACHED_TEXT_BYTES = bounds.MAX_CACHED_TEXT_BYTES
 _AUTH_INT = 2
-_HASH_OF = HASH_BY_ALGORITHM
+_HASH_BY_ALGORITHM = HASH_BY_ALGORITHM
 _HA2_CACHE_SIZE = 1_024
-_IS_SESS = frozenset({MD5_SESS, SHA_256_SESS, SHA_512_256_SESS})
-_HASH = (
+_SESS_ALGORITHMS = frozenset({MD5_SESS, SHA_256_SESS, SHA_512_256_SESS})
+_HASH_FUNCTIONS = (
     partial(hashlib.md5, usedforsecurity=False),
     hashlib.sha256,
     partial(hashlib.new, HASH_NAMES[2]),
@@ -32,9 +32,9 @@ _draft = BytesBuilder()
 DUMMY_HA1S = (b"0" * 32, b"0" * 64, b"0" * 64)  # placeholder HA1s for an unknown user
 
 
-def compute_ha1(kind: int, username: bytes, realm: bytes, password: bytes) -> bytes:
-    """Compute HA1 (RFC 7616 §3.4.2) with the hash function at index `kind` in `HASH_NAMES`."""
-    text: str = _HASH[kind](b":".join((username, realm, password))).hexdigest()
+def compute_ha1(hash_index: int, username: bytes, realm: bytes, password: bytes) -> bytes:
+    """Compute HA1 (RFC 7616 §3.4.2) with the hash function at `hash_index` in `HASH_NAMES`."""
+    text: str = _HASH_FUNCTIONS[hash_index](b":".join((username, realm, password))).hexdigest()
     return text.encode()
 
 
@@ -80,38 +80,51 @@ class DigestVerifier:
         self._ha2_caches: tuple[dict[bytes, bytes], ...] = ({}, {}, {})
 
     def expected_response(
-        self, given: Credentials, method: bytes, body: bytes, ha1: bytes
+        self, credentials: Credentials, method: bytes, body: bytes, ha1: bytes
     ) -> bytes:
         """Compute the digest response expected from a client with this HA1 (RFC 7616 §3.4.1)."""
-        kind = _HASH_OF[given.algorithm]
-        hashed = _HASH[kind]
-        if given.algorithm in _IS_SESS:
+        kind = _HASH_BY_ALGORITHM[credentials.algorithm]
+        hashed = _HASH_FUNCTIONS[kind]
+        if credentials.algorithm in _SESS_ALGORITHMS:
             self.secret_hash_count += 1
-            ha1 = hashed(b":".join((ha1, given.nonce, given.cnonce))).hexdigest().encode()
-        a2 = self._ha2(given, kind, method, body)
-        if given.qop:
-            text = b":".join((ha1, given.nonce, given.nc_text, given.cnonce, given.qop_text, a2))
+            ha1 = (
+                hashed(b":".join((ha1, credentials.nonce, credentials.cnonce))).hexdigest().encode()
+            )
+        a2 = self._ha2(credentials, kind, method, body)
+        if credentials.qop:
+            text = b":".join(
+                (
+                    ha1,
+                    credentials.nonce,
+                    credentials.nc_text,
+                    credentials.cnonce,
+                    credentials.qop_text,
+                    a2,
+                )
+            )
         else:
-            text = b":".join((ha1, given.nonce, a2))
+            text = b":".join((ha1, credentials.nonce, a2))
         self.secret_hash_count += 1
         return hashed(text).hexdigest().encode()
 
     def is_response_correct(
-        self, given: Credentials, method: bytes, body: bytes, ha1: bytes
+        self, credentials: Credentials, method: bytes, body: bytes, ha1: bytes
     ) -> bool:
         """Return True if the digest response was made with this HA1, comparing in constant time."""
-        return compare_digest(self.expected_response(given, method, body, ha1), given.response)
+        return compare_digest(
+            self.expected_response(credentials, method, body, ha1), credentials.response
+        )
 
-    def _ha2(self, given: Credentials, kind: int, method: bytes, body: bytes) -> bytes:
+    def _ha2(self, credentials: Credentials, hash_index: int, method: bytes, body: bytes) -> bytes:
         """Return H(A2), cached because all phones that register at one domain share it."""
-        text = method + b":" + given.uri
-        if given.qop == _AUTH_INT:
-            text += b":" + _HASH[kind](body).hexdigest().encode()
-            return _HASH[kind](text).hexdigest().encode()
-        known = self._ha2_caches[kind]
+        text = method + b":" + credentials.uri
+        if credentials.qop == _AUTH_INT:
+            text += b":" + _HASH_FUNCTIONS[hash_index](body).hexdigest().encode()
+            return _HASH_FUNCTIONS[hash_index](text).hexdigest().encode()
+        known = self._ha2_caches[hash_index]
         a2 = known.get(text)
         if a2 is None:
-            a2 = _HASH[kind](text).hexdigest().encode()
+            a2 = _HASH_FUNCTIONS[hash_index](text).hexdigest().encode()
             if len(text) <= _MAX_CACHED_TEXT_BYTES:
                 if len(known) >= _HA2_CACHE_SIZE:
                     known.clear()

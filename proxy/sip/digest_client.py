@@ -26,10 +26,12 @@ AUTH_HEADERS_BY_STATUS: Final = {  # status: (credentials header, challenge head
     407: (b"Proxy-Authorization", b"Proxy-Authenticate"),
 }
 MAX_CHALLENGES: Final = 4  # per request: two realms, each with one stale nonce
-_PARAM = re.compile(rb'(?<![\w*-])([\w*-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]+))\s*(?:,|$)')
-_ESCAPED = re.compile(rb"\\(.)")
+_AUTH_PARAM_PATTERN = re.compile(
+    rb'(?<![\w*-])([\w*-]+)\s*=\s*(?:"((?:[^"\\]|\\.)*)"|([^\s,"]+))\s*(?:,|$)'
+)
+_QUOTED_PAIR_PATTERN = re.compile(rb"\\(.)")
 # OpenSIPS' notation for an HA1 given as a password
-_HA1 = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
+_HA1_PASSWORD_PATTERN = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
 _SESS_ALGORITHMS = frozenset({MD5_SESS, SHA_256_SESS, SHA_512_256_SESS})
 _ALGORITHM_IDS = {name.lower(): number for number, name in DIGEST_NAMES.items()}
 
@@ -86,7 +88,7 @@ class DigestClient:
 
     def _strongest_challenge(self, challenges: Iterable[bytes]) -> DigestChallenge | None:
         known: dict[int, DigestChallenge] = {}
-        stored = _HA1.fullmatch(self.password)
+        stored = _HA1_PASSWORD_PATTERN.fullmatch(self.password)
         for value in challenges:
             params = parse_challenge(value)
             number = _ALGORITHM_IDS.get(params.get(b"algorithm", b"MD5").lower(), 0)
@@ -105,7 +107,7 @@ class DigestClient:
         realm, nonce = params.get(b"realm", b""), params[b"nonce"]
         uses = self._nonce_counts[nonce] = self._nonce_counts.get(nonce, 0) + 1
         count = b"%08x" % uses
-        stored = _HA1.fullmatch(self.password)
+        stored = _HA1_PASSWORD_PATTERN.fullmatch(self.password)
         if stored is None:
             secret = compute_ha1(kind, self.username, realm, self.password)
         else:
@@ -139,8 +141,10 @@ def parse_challenge(value: bytes) -> dict[bytes, bytes]:
     if value[:7].lower() not in (b"digest ", b"digest\t"):
         return {}
     return {
-        found[1].lower(): _ESCAPED.sub(rb"\1", found[2]) if found[3] is None else found[3]
-        for found in _PARAM.finditer(value[7:])
+        found[1].lower(): _QUOTED_PAIR_PATTERN.sub(rb"\1", found[2])
+        if found[3] is None
+        else found[3]
+        for found in _AUTH_PARAM_PATTERN.finditer(value[7:])
     }
 
 
@@ -152,6 +156,6 @@ def _choose_qop(params: dict[bytes, bytes]) -> bytes | None:
     return next((each for each in (b"auth", b"auth-int") if each in offered), None)
 
 
-def _hex_digest(kind: int, text: bytes) -> bytes:
-    """Return the hex digest of `text` with the hash function at index `kind` in `HASH_NAMES`."""
-    return hashlib.new(HASH_NAMES[kind], text, usedforsecurity=False).hexdigest().encode()
+def _hex_digest(hash_index: int, text: bytes) -> bytes:
+    """Return the hex digest of `text` with the hash function at `hash_index` in `HASH_NAMES`."""
+    return hashlib.new(HASH_NAMES[hash_index], text, usedforsecurity=False).hexdigest().encode()

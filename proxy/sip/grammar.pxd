@@ -16,11 +16,11 @@ cdef bytes _URI_TABLE
 cdef bytes _DISPLAY_TABLE
 cdef bytes _PRINTABLE_TABLE
 cdef bytes _LOWER_TABLE
-cdef bytes _SLOT_TABLE
-cdef bytes _LENGTH_TABLE
-cdef bytes _TEXT_TABLE
-cdef bytes _CASE_TABLE
-cdef bytes _COMPACT_TABLE
+cdef bytes _ID_BY_NAME_HASH_TABLE
+cdef bytes _NAME_LENGTH_TABLE
+cdef bytes _NAME_TEXT_TABLE
+cdef bytes _NAME_CASE_BITS_TABLE
+cdef bytes _ID_BY_COMPACT_NAME_TABLE
 cdef Bytes TOKEN
 cdef Bytes LWS
 cdef Bytes DIGIT
@@ -32,11 +32,11 @@ cdef Bytes URI
 cdef Bytes DISPLAY
 cdef Bytes PRINTABLE
 cdef Bytes LOWER
-cdef Bytes NAME_SLOT
-cdef Bytes NAME_LENGTH
-cdef Bytes NAME_TEXT
-cdef Bytes NAME_CASE
-cdef Bytes NAME_COMPACT
+cdef Bytes HEADER_ID_BY_HASH
+cdef Bytes HEADER_NAME_LENGTHS
+cdef Bytes HEADER_NAME_TEXTS
+cdef Bytes HEADER_NAME_CASE_BITS
+cdef Bytes HEADER_ID_BY_COMPACT
 cdef unsigned long long _LOWERCASE_BITS, _SIP, _SIP_CASE_BITS, _SIP_BYTES
 
 cdef extern from "proxy/sip/spans.h":
@@ -109,11 +109,11 @@ cdef inline int header_id_at(Bytes p, int start, int end, int limit) noexcept:
     cdef int length = end - start
     cdef int number
     if length == 1:
-        return NAME_COMPACT[p[start]]
-    number = NAME_SLOT[(length * 2 + (p[start] | 32) * 43 + (p[end - 1] | 32) * 62) & 255]
-    if number == 0 or NAME_LENGTH[number] != length:
+        return HEADER_ID_BY_COMPACT[p[start]]
+    number = HEADER_ID_BY_HASH[(length * 2 + (p[start] | 32) * 43 + (p[end - 1] | 32) * 62) & 255]
+    if number == 0 or HEADER_NAME_LENGTHS[number] != length:
         return 0
-    if same_letters(p, start, length, limit, NAME_TEXT, NAME_CASE, number * 32):
+    if same_letters(p, start, length, limit, HEADER_NAME_TEXTS, HEADER_NAME_CASE_BITS, number * 32):
         return number
     return 0
 

@@ -22,7 +22,7 @@ def _byte_class_table(members: bytes) -> bytes:
     return bytes(1 if value in members else 0 for value in range(256))
 
 
-def _without(members: bytes, excluded: bytes) -> bytes:
+def _bytes_without(members: bytes, excluded: bytes) -> bytes:
     return bytes(value for value in members if value not in excluded)
 
 
@@ -33,11 +33,11 @@ _HEX_TABLE = _byte_class_table(b"0123456789abcdefABCDEF")
 # A hostname has alphanumerics, "-" and ".". Underscores are too common in real networks to reject.
 _HOST_TABLE = _byte_class_table(_ALNUM + b"-._")
 # An unquoted generic-param is a token or host. We also allow base64 and URIs, but no separators.
-_PARAM_TABLE = _byte_class_table(_without(_PRINTABLE, b'",;<>\\'))
+_PARAM_TABLE = _byte_class_table(_bytes_without(_PRINTABLE, b'",;<>\\'))
 # "word" of RFC 3261 §25.1, plus characters that phones use. "," and ";" would be ambiguous.
-_CALL_ID_TABLE = _byte_class_table(_without(_PRINTABLE, b",;"))
+_CALL_ID_TABLE = _byte_class_table(_bytes_without(_PRINTABLE, b",;"))
 # Characters of a Request-URI or a URI in <>: no quotes, angle brackets, spaces or 8-bit bytes.
-_URI_TABLE = _byte_class_table(_without(_PRINTABLE, b'<>"'))
+_URI_TABLE = _byte_class_table(_bytes_without(_PRINTABLE, b'<>"'))
 # An unquoted display name is *(token LWS); we also allow 8-bit text and punctuation seen in the
 # field. "," and ";" are excluded because they could end a URI that is not in <>.
 _DISPLAY_TABLE = _byte_class_table(
@@ -65,17 +65,17 @@ _SIP_CASE_BITS = 0x202020  # case bits of the letters in "sip:"
 _SIP_BYTES = 0xFFFFFFFF
 
 # Header names: a perfect hash over length, first and last letter (a test proves it perfect).
-_STRIDE = 32
+_HEADER_NAME_STRIDE = 32
 
 
-def _name_tables() -> tuple[bytes, bytes, bytes, bytes, bytes]:
+def _build_header_name_tables() -> tuple[bytes, bytes, bytes, bytes, bytes]:
     slots, compact, lengths = bytearray(256), bytearray(256), bytearray(64)
-    texts, cases = bytearray(64 * _STRIDE), bytearray(64 * _STRIDE)
+    texts, cases = bytearray(64 * _HEADER_NAME_STRIDE), bytearray(64 * _HEADER_NAME_STRIDE)
     for number, name in NAMES.items():
         lower = name.lower()
         slots[(len(lower) * 2 + lower[0] * 43 + lower[-1] * 62) & 255] = number
         lengths[number] = len(lower)
-        at = number * _STRIDE
+        at = number * _HEADER_NAME_STRIDE
         texts[at : at + len(lower)] = lower
         cases[at : at + len(lower)] = bytes(32 if letter > 64 else 0 for letter in lower)
     for letter, number in COMPACT.items():
@@ -83,12 +83,18 @@ def _name_tables() -> tuple[bytes, bytes, bytes, bytes, bytes]:
     return bytes(slots), bytes(lengths), bytes(texts), bytes(cases), bytes(compact)
 
 
-_SLOT_TABLE, _LENGTH_TABLE, _TEXT_TABLE, _CASE_TABLE, _COMPACT_TABLE = _name_tables()
-NAME_SLOT = _SLOT_TABLE
-NAME_LENGTH = _LENGTH_TABLE
-NAME_TEXT = _TEXT_TABLE
-NAME_CASE = _CASE_TABLE
-NAME_COMPACT = _COMPACT_TABLE
+(
+    _ID_BY_NAME_HASH_TABLE,
+    _NAME_LENGTH_TABLE,
+    _NAME_TEXT_TABLE,
+    _NAME_CASE_BITS_TABLE,
+    _ID_BY_COMPACT_NAME_TABLE,
+) = _build_header_name_tables()
+HEADER_ID_BY_HASH = _ID_BY_NAME_HASH_TABLE
+HEADER_NAME_LENGTHS = _NAME_LENGTH_TABLE
+HEADER_NAME_TEXTS = _NAME_TEXT_TABLE
+HEADER_NAME_CASE_BITS = _NAME_CASE_BITS_TABLE
+HEADER_ID_BY_COMPACT = _ID_BY_COMPACT_NAME_TABLE
 
 
 if not cython.compiled:

@@ -170,9 +170,9 @@ REQUIRED: Final = (VIA, FROM, TO, CALL_ID, CSEQ)  # RFC 3261 §8.1.1; a missing 
 SINGLETON_BITS: Final = sum(1 << number for number in SINGLETONS)
 REQUIRED_BITS: Final = sum(1 << number for number in REQUIRED)
 
-_BY_NAME: Final = {name.lower(): number for number, name in NAMES.items()} | COMPACT
+_ID_BY_NAME: Final = {name.lower(): number for number, name in NAMES.items()} | COMPACT
 
 
 def header_id(name: bytes) -> int:
     """Return the ID of a full or compact header name, ignoring case; UNKNOWN if not listed."""
-    return _BY_NAME.get(name.lower(), UNKNOWN)
+    return _ID_BY_NAME.get(name.lower(), UNKNOWN)

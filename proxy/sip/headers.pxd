@@ -68,7 +68,7 @@ cdef Via _via_from_offsets(bytes data, int *out)
 @cython.locals(p=Bytes, number="long long")
 cdef int _parse_number_param(bytes data, int start, int end, int limit, str error_text) except -2
 cdef bytes _normalize_address(bytes text)
-cdef int _fill_name_addr(NameAddr made, bytes data, int *out) except -1
+cdef int _fill_name_addr(NameAddr name_addr, bytes data, int *out) except -1
 @cython.locals(p=Bytes, out="int[24]", made=NameAddr)
 cpdef NameAddr parse_name_addr(bytes value)
 @cython.locals(p=Bytes, out="int[24]", made=NameAddr, value=bytes, found=list, i=int, end=int)
@@ -80,7 +80,7 @@ cpdef bytes contact_uri(bytes value)
 @cython.locals(made=ContactValue)
 cdef ContactValue _wildcard_contact()
 @cython.locals(made=ContactValue)
-cdef ContactValue _contact_from(bytes data, Bytes p, int *out)
+cdef ContactValue _contact_from_offsets(bytes data, Bytes p, int *out)
 cdef long long _parse_quoted_number(Bytes p, int start, int end, long long limit) noexcept
 @cython.locals(whole=bytes, part=bytes, q=int)
 cdef int _q_value(bytes text) except -2

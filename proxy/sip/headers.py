@@ -256,17 +256,17 @@ class ContactValue(NameAddr):
     reg_id: int
 
 
-def _fill_name_addr(made: NameAddr, data: bytes, out: list[int]) -> int:
-    made._text = data
-    made._start = out[9]
-    made._end = out[5]
-    made._display_start = out[0]
-    made._display_end = out[1]
-    made._params_start = out[4] + 1
-    made._tag_start = out[6]
-    made._tag_end = out[7]
-    made.uri = slice_bytes(data, out[2], out[3])
-    made.bracketed = out[8] != 0
+def _fill_name_addr(name_addr: NameAddr, data: bytes, out: list[int]) -> int:
+    name_addr._text = data
+    name_addr._start = out[9]
+    name_addr._end = out[5]
+    name_addr._display_start = out[0]
+    name_addr._display_end = out[1]
+    name_addr._params_start = out[4] + 1
+    name_addr._tag_start = out[6]
+    name_addr._tag_end = out[7]
+    name_addr.uri = slice_bytes(data, out[2], out[3])
+    name_addr.bracketed = out[8] != 0
     return 0
 
 
@@ -325,7 +325,7 @@ def parse_contacts(values: list[bytes]) -> list[ContactValue]:
             i = scan_name_addr(p, i, end, out) + 1
             if len(found) == _MAX_CONTACTS:
                 raise BadMessage("Contact: too many")
-            found.append(_contact_from(value, p, out))
+            found.append(_contact_from_offsets(value, p, out))
     if star and len(found) > 1:
         raise BadMessage("Contact: * is not alone")
     return found
@@ -356,7 +356,7 @@ def _wildcard_contact() -> ContactValue:
     return made
 
 
-def _contact_from(data: bytes, p: bytes, out: list[int]) -> ContactValue:
+def _contact_from_offsets(data: bytes, p: bytes, out: list[int]) -> ContactValue:
     made = ContactValue.__new__(ContactValue)
     _fill_name_addr(made, data, out)
     made.star = False

@@ -20,15 +20,15 @@ from proxy.sip.grammar cimport (
 )
 
 cdef tuple _METHODS
-cdef bytes _METHOD_SLOT_TABLE
+cdef bytes _METHOD_HASH_TABLE
 cdef bytes _METHOD_TEXT_TABLE
-cdef Bytes METHOD_SLOT
+cdef Bytes METHOD_BY_HASH
 cdef Bytes METHOD_TEXT
-cdef unsigned long long _VERSION, _VERSION_CR
-cdef int _CALL_ID_BYTES
-cdef int _URI_BYTES
-cdef int _HEADER_NAME_BYTES
-cdef int _REQUEST_LINE_BYTES
+cdef unsigned long long _SIP_VERSION_SPACE, _SIP_VERSION_CR
+cdef int _MAX_CALL_ID_BYTES
+cdef int _MAX_URI_BYTES
+cdef int _MAX_HEADER_NAME_BYTES
+cdef int _MAX_REQUEST_LINE_BYTES
 
 @cython.locals(kept=list, told=dict, line=bytes, name=bytes, colon=bytes, value=bytes)
 cdef bytes normalize_message(bytes data, int start)

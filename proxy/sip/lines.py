@@ -54,16 +54,16 @@ def _method_tables() -> tuple[bytes, bytes]:
     return bytes(slots), bytes(texts)
 
 
-_METHOD_SLOT_TABLE, _METHOD_TEXT_TABLE = _method_tables()
-METHOD_SLOT = _METHOD_SLOT_TABLE
+_METHOD_HASH_TABLE, _METHOD_TEXT_TABLE = _method_tables()
+METHOD_BY_HASH = _METHOD_HASH_TABLE
 METHOD_TEXT = _METHOD_TEXT_TABLE
-_CALL_ID_BYTES = bounds.CALL_ID_BYTES
-_URI_BYTES = bounds.URI_BYTES
-_HEADER_NAME_BYTES = bounds.HEADER_NAME_BYTES
-_REQUEST_LINE_BYTES = bounds.REQUEST_LINE_BYTES
-_VERSION = int.from_bytes(b"SIP/2.0 ", "little")
-_VERSION_CR = int.from_bytes(b"SIP/2.0\r", "little")
-_HEAD_END = re.compile(rb"\r?\n\r?\n")
+_MAX_CALL_ID_BYTES = bounds.CALL_ID_BYTES
+_MAX_URI_BYTES = bounds.URI_BYTES
+_MAX_HEADER_NAME_BYTES = bounds.HEADER_NAME_BYTES
+_MAX_REQUEST_LINE_BYTES = bounds.REQUEST_LINE_BYTES
+_SIP_VERSION_SPACE = int.from_bytes(b"SIP/2.0 ", "little")
+_SIP_VERSION_CR = int.from_bytes(b"SIP/2.0\r", "little")
+_HEADERS_END_PATTERN = re.compile(rb"\r?\n\r?\n")
 _LINE_END = re.compile(rb"\r?\n(?![ \t])")
 _BARE_LF = re.compile(rb"(?<!\r)\n")
 
@@ -76,7 +76,7 @@ def normalize_message(data: bytes, start: int) -> bytes:
     becomes CRLF. The copy is what gets processed and forwarded, so downstream parsers see the same
     message as we do.
     """
-    end = _HEAD_END.search(data, start)
+    end = _HEADERS_END_PATTERN.search(data, start)
     if end is None:
         raise BadMessage("The header fields do not end in a blank line")
     if end[0] != b"\r\n\r\n" and data.find(b"\r\n\r\n", start) >= 0:
@@ -104,7 +104,7 @@ def normalize_message(data: bytes, start: int) -> bytes:
 
 def skip_version(p: bytes, i: int, end: int) -> int:
     """Return the index after `SIP/2.0` in any case (§7.1); reject other versions with 505."""
-    if i + 8 <= end and (word_at(p, i) == _VERSION or word_at(p, i) == _VERSION_CR):
+    if i + 8 <= end and (word_at(p, i) == _SIP_VERSION_SPACE or word_at(p, i) == _SIP_VERSION_CR):
         return i + 7
     if (
         equals_ignore_case(p, i, min(i + 7, end), b"sip/2.0")
@@ -122,7 +122,7 @@ def skip_request_uri(p: bytes, start: int, end: int) -> int:
     i = span_uri(p, start, end, URI)
     if i == start or p[i] != ord(" "):
         raise BadMessage("The Request-URI has a character that must be escaped")
-    if i - start > _URI_BYTES:
+    if i - start > _MAX_URI_BYTES:
         raise BadMessage("The Request-URI is too long", 414)
     return i
 
@@ -159,7 +159,7 @@ def skip_status_line(p: bytes, start: int, end: int) -> int:
         return -1
     if p[i] != ord("\r") or p[i + 1] != ord("\n"):
         raise BadMessage("The status line does not end in CRLF")
-    if i - start > _REQUEST_LINE_BYTES:
+    if i - start > _MAX_REQUEST_LINE_BYTES:
         raise BadMessage("The status line is too long")
     return i + 2
 
@@ -167,7 +167,7 @@ def skip_status_line(p: bytes, start: int, end: int) -> int:
 def method_name(p: bytes, start: int, end: int, data: bytes) -> str:
     """Return the method in p[start:end], as a shared string object if it is a known one."""
     length = end - start
-    number = METHOD_SLOT[(length * 10 + p[start]) & 127]
+    number = METHOD_BY_HASH[(length * 10 + p[start]) & 127]
     at = number * 16
     if (
         number
@@ -189,7 +189,7 @@ def skip_header_name(p: bytes, start: int, end: int) -> int:
         i += 1
     if p[i] != ord(":") or i == start:
         return _check_irregular_name(p, start, i, end)
-    if i - start > _HEADER_NAME_BYTES:
+    if i - start > _MAX_HEADER_NAME_BYTES:
         raise BadMessage("A header name is too long")
     return i
 
@@ -278,7 +278,7 @@ def _skip_quoted_pairs(p: bytes, start: int, end: int) -> int:
 
 def check_call_id(p: bytes, start: int, end: int) -> int:
     """Raise BadMessage unless the Call-ID is one word of valid length (§25.1, lenient)."""
-    if start == end or end - start > _CALL_ID_BYTES:
+    if start == end or end - start > _MAX_CALL_ID_BYTES:
         raise BadMessage("Call-ID: empty or too long")
     if span_call_id(p, start, end, CALL_ID_CHARS) < end:
         raise BadMessage("Call-ID: invalid character")

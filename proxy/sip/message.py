@@ -50,12 +50,12 @@ if not cython.compiled:
     )
     from proxy.sip.values import scan_cseq, scan_from_and_to, scan_via
 
-_DATAGRAM_BYTES = bounds.DATAGRAM_BYTES
-_HEADER_LINES = bounds.MAX_HEADER_LINES
-_HEADER_LINE_BYTES = bounds.HEADER_LINE_BYTES
+_MAX_DATAGRAM_BYTES = bounds.DATAGRAM_BYTES
+_MAX_HEADER_LINES = bounds.MAX_HEADER_LINES
+_MAX_HEADER_LINE_BYTES = bounds.HEADER_LINE_BYTES
 _MAX_FORWARDS = bounds.MAX_FORWARDS
-_VIA_HOPS = bounds.MAX_VIA_HOPS
-_METHOD_BYTES = 64
+_MAX_VIA_HOPS = bounds.MAX_VIA_HOPS
+_MAX_METHOD_BYTES = 64
 _BRANCH_PREFIX = int.from_bytes(b";branch=", "little")
 # matches once per run of white space
 LINE_FOLD_PATTERN = re.compile(rb"(?<![ \t])[ \t]*(?:\r\n[ \t]+)+")
@@ -274,7 +274,7 @@ def parse(data: bytes) -> Message:
     if not cython.compiled:
         p = data + b"\0"
     end = len(data)
-    if end > _DATAGRAM_BYTES:
+    if end > _MAX_DATAGRAM_BYTES:
         raise BadMessage("The message is too large", 513)
     i = 0
     while p[i] == ord("\r") and p[i + 1] == ord("\n"):  # RFC 3261 §7.5
@@ -303,7 +303,7 @@ def parse(data: bytes) -> Message:
     return made
 
 
-def _read_request_line(made: Message, p: bytes, start: int, end: int) -> int:
+def _read_request_line(message: Message, p: bytes, start: int, end: int) -> int:
     """Parse the request line (RFC 3261 §7.1) and return the index after it.
 
     Return -1 if the message must first be rewritten by `normalize_message`.
@@ -311,14 +311,14 @@ def _read_request_line(made: Message, p: bytes, start: int, end: int) -> int:
     i = start
     while TOKEN[p[i]]:
         i += 1
-    if i == start or i - start > _METHOD_BYTES or p[i] != ord(" "):
+    if i == start or i - start > _MAX_METHOD_BYTES or p[i] != ord(" "):
         raise BadMessage("The first line has no method")
-    made.is_request = True
-    made.method = method_name(p, start, i, made.data)
+    message.is_request = True
+    message.method = method_name(p, start, i, message.data)
     i += 1
     uri_start = i
     i = skip_request_uri(p, i, end)
-    made.request_uri = slice_bytes(made.data, uri_start, request_uri_end(p, uri_start, i))
+    message.request_uri = slice_bytes(message.data, uri_start, request_uri_end(p, uri_start, i))
     i = skip_version(p, i + 1, end)
     if p[i] == ord("\n") or p[i] == ord(" "):
         return -1
@@ -327,7 +327,7 @@ def _read_request_line(made: Message, p: bytes, start: int, end: int) -> int:
     return i + 2
 
 
-def _read_headers(made: Message, p: bytes, i: int, end: int) -> int:
+def _read_headers(message: Message, p: bytes, i: int, end: int) -> int:
     """Record the offsets of all header lines and return the offset of the blank line.
 
     Return -1 if the message must first be rewritten by `normalize_message`.
@@ -344,7 +344,7 @@ def _read_headers(made: Message, p: bytes, i: int, end: int) -> int:
             if i < 0:
                 return -1
             number = header_id_at(p, start, i, end)
-        if count == _HEADER_LINES:
+        if count == _MAX_HEADER_LINES:
             raise BadMessage("Too many header lines")
         i += 1
         while p[i] == 32 or p[i] == 9:
@@ -364,107 +364,111 @@ def _read_headers(made: Message, p: bytes, i: int, end: int) -> int:
         while p[at - 1] == 32 or p[at - 1] == 9:
             at -= 1
         i += 2
-        made.header_id[count] = number
-        made.name_start[count] = start
-        made.value_start[count] = value
-        made.value_end[count] = max(at, value)
-        if i - start > _HEADER_LINE_BYTES:
+        message.header_id[count] = number
+        message.name_start[count] = start
+        message.value_start[count] = value
+        message.value_end[count] = max(at, value)
+        if i - start > _MAX_HEADER_LINE_BYTES:
             raise BadMessage("A header line is too long")
         count += 1
         if number:
-            if made._first[number]:
+            if message._first[number]:
                 if (SINGLETON_BITS >> number) & 1:
                     return -1  # normalisation drops identical duplicates
-                made._next[made._last[number] - 1] = count  # link from the header's previous line
+                message._next[message._last[number] - 1] = (
+                    count  # link from the header's previous line
+                )
             else:
-                made._first[number] = count
+                message._first[number] = count
                 seen |= one << number
-            made._last[number] = count
-    made.header_count = count
-    made.name_start[count] = i  # a line ends where the next one starts
-    made._header_bits = seen
+            message._last[number] = count
+    message.header_count = count
+    message.name_start[count] = i  # a line ends where the next one starts
+    message._header_bits = seen
     if p[i + 1] != ord("\n"):
         raise BadMessage("A CR without LF")
     return i
 
 
-def _read_required_headers(made: Message, p: bytes) -> int:
+def _read_required_headers(message: Message, p: bytes) -> int:
     """Validate and parse Via, From, To, Call-ID and CSeq (RFC 3261 §8.1.1)."""
-    if made._header_bits & REQUIRED_BITS != REQUIRED_BITS:
+    if message._header_bits & REQUIRED_BITS != REQUIRED_BITS:
         for number in REQUIRED:
-            if made._first[number] == 0:
+            if message._first[number] == 0:
                 raise BadMessage(f"{NAMES[number].decode('ascii')} is missing")
-    start, end = made.value_start, made.value_end
-    index = made._first[CALL_ID] - 1
-    made.call_id = slice_bytes(made.data, start[index], end[index])
+    start, end = message.value_start, message.value_end
+    index = message._first[CALL_ID] - 1
+    message.call_id = slice_bytes(message.data, start[index], end[index])
     check_call_id(p, start[index], end[index])
-    _read_vias(made, p)
-    at = made._first[FROM] - 1
-    to = made._first[TO] - 1
-    scan_from_and_to(p, start[at], end[at], made.from_at, start[to], end[to], made.to_at)
-    made.from_tag = slice_bytes(made.data, made.from_at[6], made.from_at[7])
-    made.to_tag = slice_bytes(made.data, made.to_at[6], made.to_at[7])
-    return _read_cseq(made, p)
+    _read_vias(message, p)
+    at = message._first[FROM] - 1
+    to = message._first[TO] - 1
+    scan_from_and_to(p, start[at], end[at], message.from_at, start[to], end[to], message.to_at)
+    message.from_tag = slice_bytes(message.data, message.from_at[6], message.from_at[7])
+    message.to_tag = slice_bytes(message.data, message.to_at[6], message.to_at[7])
+    return _read_cseq(message, p)
 
 
-def _read_vias(made: Message, p: bytes) -> int:
+def _read_vias(message: Message, p: bytes) -> int:
     """Parse the topmost Via of a message, and validate and count its other Via values.
 
     The offsets of the topmost Via's parts are stored in `Message.via_at`.
     """
     if not cython.compiled:
         out = [0] * 24
-    index = made._first[VIA] - 1
-    end = made.value_end[index]
-    i = scan_via(p, made.value_start[index], end, made.via_at)
-    if made.via_at[5] >= 0:
-        made.branch = slice_bytes(made.data, made.via_at[5], made.via_at[6])
+    index = message._first[VIA] - 1
+    end = message.value_end[index]
+    i = scan_via(p, message.value_start[index], end, message.via_at)
+    if message.via_at[5] >= 0:
+        message.branch = slice_bytes(message.data, message.via_at[5], message.via_at[6])
     count = 1
     while True:
         while i < end:
             i = scan_via(p, i + 1, end, out)
             count += 1
-        index = made._next[index] - 1
+        index = message._next[index] - 1
         if index < 0:
             break
-        end = made.value_end[index]
-        i = made.value_start[index] - 1
+        end = message.value_end[index]
+        i = message.value_start[index] - 1
     # More hops than Max-Forwards allows indicate a loop, real or forged.
-    made.via_count = count
-    if count > _VIA_HOPS:
+    message.via_count = count
+    if count > _MAX_VIA_HOPS:
         raise BadMessage("Too many Via", 483)
     return 0
 
 
-def _read_cseq(made: Message, p: bytes) -> int:
-    index = made._first[CSEQ] - 1
+def _read_cseq(message: Message, p: bytes) -> int:
+    index = message._first[CSEQ] - 1
     if not cython.compiled:
         out = [0] * 24
-    scan_cseq(p, made.value_start[index], made.value_end[index], out)
-    made.cseq = out[0]
-    if out[2] - out[1] > _METHOD_BYTES:
+    scan_cseq(p, message.value_start[index], message.value_end[index], out)
+    message.cseq = out[0]
+    if out[2] - out[1] > _MAX_METHOD_BYTES:
         raise BadMessage("CSeq: the method is too long")
-    made.cseq_method = method_name(p, out[1], out[2], made.data)
-    if not made.is_request:
-        made.method = made.cseq_method
-    elif made.method != made.cseq_method:  # §8.1.1.5
+    message.cseq_method = method_name(p, out[1], out[2], message.data)
+    if not message.is_request:
+        message.method = message.cseq_method
+    elif message.method != message.cseq_method:  # §8.1.1.5
         raise BadMessage("CSeq: method does not match the request")
     return 0
 
 
-def _read_numeric_headers(made: Message, p: bytes) -> int:
-    index = made._first[MAX_FORWARDS] - 1
+def _read_numeric_headers(message: Message, p: bytes) -> int:
+    index = message._first[MAX_FORWARDS] - 1
     if index >= 0:
-        number = scan_number(p, made.value_start[index], made.value_end[index], _MAX_FORWARDS)
+        number = scan_number(p, message.value_start[index], message.value_end[index], _MAX_FORWARDS)
         if number < 0:
             raise BadMessage("Max-Forwards: not 0 to 255")
-        made.max_forwards = number
-    index = made._first[CONTENT_LENGTH] - 1
+        message.max_forwards = number
+    index = message._first[CONTENT_LENGTH] - 1
     if index >= 0:
-        number = scan_number(p, made.value_start[index], made.value_end[index], _DATAGRAM_BYTES)
+        number = scan_number(
+            p, message.value_start[index], message.value_end[index], _MAX_DATAGRAM_BYTES
+        )
         # §18.3: if the body is shorter than declared, reject a request and drop a response.
-        if number < 0 or number > made.body_end - made.body_start:
+        if number < 0 or number > message.body_end - message.body_start:
             raise BadMessage("Content-Length: not a number, or larger than the body")
-        made.content_length = number
-        made.body_end = made.body_start + number
+        message.content_length = number
+        message.body_end = message.body_start + number
     return 0

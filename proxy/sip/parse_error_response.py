@@ -12,12 +12,16 @@ from proxy.sip.headers import parse_via, split_commas
 from proxy.sip.message import LINE_FOLD_PATTERN
 from proxy.sip.patching import response_address
 
-_REQUEST = re.compile(rb"(?:\r\n)*([A-Za-z0-9!%*_+`'~.-]{1,64}) [^\r\n]* SIP/[0-9.]{1,8}[ \t]*\r\n")
-_HOP = re.compile(rb"(?i)SIP[ \t]*/[ \t]*[0-9.]+[ \t]*/[ \t]*[A-Z]+[ \t]+[][A-Za-z0-9._:-]+")
-_LINE = re.compile(rb"([A-Za-z0-9!%*_+`'~.-]{1,64})[ \t]*:[ \t]*(.*)", re.DOTALL)
-_CONTROL = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")
+_REQUEST_LINE_PATTERN = re.compile(
+    rb"(?:\r\n)*([A-Za-z0-9!%*_+`'~.-]{1,64}) [^\r\n]* SIP/[0-9.]{1,8}[ \t]*\r\n"
+)
+_VIA_START_PATTERN = re.compile(
+    rb"(?i)SIP[ \t]*/[ \t]*[0-9.]+[ \t]*/[ \t]*[A-Z]+[ \t]+[][A-Za-z0-9._:-]+"
+)
+_HEADER_LINE_PATTERN = re.compile(rb"([A-Za-z0-9!%*_+`'~.-]{1,64})[ \t]*:[ \t]*(.*)", re.DOTALL)
+_CONTROL_CHARACTER_PATTERN = re.compile(rb"[\x00-\x08\x0a-\x1f\x7f]")
 _COPIED_HEADERS = {FROM: b"From", TO: b"To", CALL_ID: b"Call-ID", CSEQ: b"CSeq"}
-_NAME_END = re.compile(rb"[ \t=]")
+_PARAM_NAME_END_PATTERN = re.compile(rb"[ \t=]")
 _SERVER_VIA_PARAMS = (b"received", b"rport")
 _MAX_COPIED_HEADER_BYTES = 2048  # maximum size of a header copied from a malformed request
 
@@ -28,8 +32,12 @@ def _extract_headers(data: bytes, start: int) -> tuple[list[bytes], dict[int, by
     vias: list[bytes] = []
     others: dict[int, bytes] = {}
     for line in LINE_FOLD_PATTERN.sub(b" ", head).split(b"\r\n"):
-        matched = _LINE.fullmatch(line)
-        if matched is None or len(line) > _MAX_COPIED_HEADER_BYTES or _CONTROL.search(line):
+        matched = _HEADER_LINE_PATTERN.fullmatch(line)
+        if (
+            matched is None
+            or len(line) > _MAX_COPIED_HEADER_BYTES
+            or _CONTROL_CHARACTER_PATTERN.search(line)
+        ):
             continue
         number = header_id(matched[1])
         if number == VIA:
@@ -49,13 +57,15 @@ def _top_via(value: bytes, source: Address | None) -> bytes:
     try:
         via = parse_via(first)
     except BadMessage:
-        if _HOP.match(first):
+        if _VIA_START_PATTERN.match(first):
             return value
         raise
     if source is not None:
         parts = [part.strip() for part in via.params.split(b";") if part.strip()]
         kept = [
-            part for part in parts if _NAME_END.split(part.lower())[0] not in _SERVER_VIA_PARAMS
+            part
+            for part in parts
+            if _PARAM_NAME_END_PATTERN.split(part.lower())[0] not in _SERVER_VIA_PARAMS
         ]
         params = b"".join(b";" + part for part in kept)
         symmetric = via.rport >= 0 or via.host != source.host  # as in `top_via_with_received`
@@ -73,7 +83,7 @@ def build_parse_error_response(
     Return None if the message must be dropped: a response, an ACK, or no usable Via. The result
     exceeds the request's size by at most the reason phrase and `received`.
     """
-    matched = _REQUEST.match(data)
+    matched = _REQUEST_LINE_PATTERN.match(data)
     if matched is None or matched[1] == b"ACK":  # an ACK never gets a response (RFC 3261 §17.2.1)
         return None
     vias, others = _extract_headers(data, matched.end())
@@ -93,14 +103,14 @@ def build_parse_error_response(
     return b"\r\n".join([*lines, b"Content-Length: 0", b"", b""])
 
 
-def parse_error_destination(answer: bytes, source: Address) -> Address:
+def parse_error_destination(response: bytes, source: Address) -> Address:
     """Return the destination of a parse error response: its top Via, or else `source`.
 
     On a stream transport it is always the request's connection (RFC 3261 §18.2.2).
     """
     if source.transport != UDP:
         return source
-    value = answer.partition(b"\r\nVia: ")[2].partition(b"\r\n")[0]
+    value = response.partition(b"\r\nVia: ")[2].partition(b"\r\n")[0]
     try:
         return response_address(parse_via(split_commas(value)[0])) or source
     except BadMessage:  # the malformed Via was copied unchanged

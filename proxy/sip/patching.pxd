@@ -26,7 +26,7 @@ cdef int MAX_FORWARDS
 cdef list _DECIMAL_TEXTS
 cdef bytes _NO_BODY
 cdef BytesBuilder _draft
-cdef MessageEdits _cuts
+cdef MessageEdits _shared_edits
 cdef int _MAX_EDITS
 cdef unsigned long long _COPIED_HEADER_BITS
 cdef unsigned long long _RECORD_ROUTE_BIT
@@ -74,9 +74,9 @@ cpdef bytes build_forwarded_request(
                draft=BytesBuilder)
 cpdef bytes build_forwarded_response(Message response, tuple edits=*, bytes insert=*)
 @cython.locals(index=int, pieces=list)
-cdef bytes _raw_header_lines(Message message, int number)
+cdef bytes _raw_header_lines(Message message, int header_id)
 cdef bytes _build_hop_by_hop_request(
-    Message sent, bytes method, bytes to_line, int max_forwards, bytes more=*
+    Message request_sent, bytes method, bytes to_line, int max_forwards, bytes extra_headers=*
 )
 cpdef bytes build_ack(Message request_sent, Message response, int max_forwards=*)
 cpdef bytes build_cancel(Message request_sent, int max_forwards=*, bytes reason=*)

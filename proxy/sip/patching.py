@@ -106,7 +106,7 @@ def build_response(
 
 @cython.cfunc  # type: ignore[untyped-decorator]
 def _finish_response(headers: bytes, body: bytes) -> bytes:
-    """Append extra headers, Content-Length and the body to the response; return its bytes."""
+    """Append extra headers, Content-Length and the body to the response being built; return it."""
     _draft.add(headers)
     if body:
         _draft.add(b"Content-Length: ")
@@ -318,7 +318,7 @@ def build_forwarded_request(
         draft.add(branch)
         draft.add(b"\r\n")
     draft.add(insert)
-    cuts = _cuts
+    cuts = _shared_edits
     cuts.clear()
     cuts.add(request.via_at[14], request.via_at[13], top_via)
     if max_forwards >= 0:
@@ -352,7 +352,7 @@ def build_forwarded_response(
     after = skip_lws(p, response.via_at[13], end)
     while after < end and p[after] == ord(";"):  # skip an extra ";", which is not part of the value
         after = skip_lws(p, after + 1, end)
-    cuts = _cuts
+    cuts = _shared_edits
     cuts.clear()
     if after < end:  # another value follows a comma
         cuts.add(response.via_at[14], skip_lws(p, after + 1, end), b"")
@@ -369,13 +369,13 @@ def build_forwarded_response(
     return cuts.apply(draft, response)
 
 
-_cuts = MessageEdits()
+_shared_edits = MessageEdits()
 
 
-def _raw_header_lines(message: Message, number: int) -> bytes:
-    """Return all lines of the header with ID `number`, exactly as received."""
+def _raw_header_lines(message: Message, header_id: int) -> bytes:
+    """Return all lines of the header with ID `header_id`, exactly as received."""
     pieces = []
-    index = message.first_header_index(number)
+    index = message.first_header_index(header_id)
     while index >= 0:
         pieces.append(
             slice_bytes(message.data, message.name_start[index], message.name_start[index + 1])
@@ -385,23 +385,27 @@ def _raw_header_lines(message: Message, number: int) -> bytes:
 
 
 def _build_hop_by_hop_request(
-    sent: Message, method: bytes, to_line: bytes, max_forwards: int, more: bytes = b""
+    request_sent: Message,
+    method: bytes,
+    to_line: bytes,
+    max_forwards: int,
+    extra_headers: bytes = b"",
 ) -> bytes:
-    """Build a CANCEL or a non-2xx ACK that matches the previously sent request `sent`.
+    """Build a CANCEL or a non-2xx ACK that matches the previously sent request `request_sent`.
 
     The new request has the same Via branch, Request-URI, Route and Call-ID.
     """
     return b"".join(
         (
-            method + b" " + sent.request_uri + b" SIP/2.0\r\nVia: ",
-            slice_bytes(sent.data, sent.via_at[14], sent.via_at[13]),
+            method + b" " + request_sent.request_uri + b" SIP/2.0\r\nVia: ",
+            slice_bytes(request_sent.data, request_sent.via_at[14], request_sent.via_at[13]),
             b"\r\nMax-Forwards: %d\r\n" % max_forwards,
-            _raw_header_lines(sent, ROUTE),
-            _raw_header_lines(sent, FROM),
+            _raw_header_lines(request_sent, ROUTE),
+            _raw_header_lines(request_sent, FROM),
             to_line,
-            _raw_header_lines(sent, CALL_ID),
-            b"CSeq: %d %b\r\n" % (sent.cseq, method),
-            more,
+            _raw_header_lines(request_sent, CALL_ID),
+            b"CSeq: %d %b\r\n" % (request_sent.cseq, method),
+            extra_headers,
             b"Content-Length: 0\r\n\r\n",
         )
     )

@@ -14,9 +14,16 @@ from typing import Final
 from proxy.limits.bounds import MAX_CSEQ
 from proxy.sip.message import Message
 
-_RACK: Final = b"RAck", re.compile(rb"\d+\s+(\d{1,10})\s")
-_REFER: Final = b"Event", re.compile(rb"(?is)refer\s*(?:;.*?)??;\s*id\s*=\s*(\d{1,10})\s*(?:;|$)")
-CSEQ_REFERENCE_BY_METHOD: Final = {"PRACK": _RACK, "SUBSCRIBE": _REFER, "NOTIFY": _REFER}
+_RACK_CSEQ_REFERENCE: Final = b"RAck", re.compile(rb"\d+\s+(\d{1,10})\s")
+_REFER_EVENT_CSEQ_REFERENCE: Final = (
+    b"Event",
+    re.compile(rb"(?is)refer\s*(?:;.*?)??;\s*id\s*=\s*(\d{1,10})\s*(?:;|$)"),
+)
+CSEQ_REFERENCE_BY_METHOD: Final = {
+    "PRACK": _RACK_CSEQ_REFERENCE,
+    "SUBSCRIBE": _REFER_EVENT_CSEQ_REFERENCE,
+    "NOTIFY": _REFER_EVENT_CSEQ_REFERENCE,
+}
 DIALOG_TAG_PARAM = re.compile(rb"(?i)\b(from|to|local|remote)(-tag\s*=\s*)([^;\s]+)")
 # these refer to a request sent in the same direction
 SAME_DIRECTION_METHODS: Final = ("PRACK", "SUBSCRIBE")

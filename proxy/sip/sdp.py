@@ -24,7 +24,9 @@ STATIC_PAYLOAD_TYPES: Final = {
 }
 DIRECTIONS: Final = ("sendrecv", "sendonly", "recvonly", "inactive")
 NULL_ADDRESSES: Final = ("0.0.0.0", "::")
-_PART_TYPE = re.compile(rb"(?im)^content-type[ \t]*:[ \t]*application/sdp[ \t]*(?:;|\r?$)")
+_SDP_PART_TYPE_PATTERN = re.compile(
+    rb"(?im)^content-type[ \t]*:[ \t]*application/sdp[ \t]*(?:;|\r?$)"
+)
 
 
 @dataclass(slots=True)
@@ -160,7 +162,7 @@ def _find_sdp_part(data: bytes, start: int, end: int, boundary: bytes) -> tuple[
         if after < 0:
             break
         body = data.find(b"\r\n\r\n", head, after)
-        if body >= 0 and _PART_TYPE.search(data, head, body + 2):
+        if body >= 0 and _SDP_PART_TYPE_PATTERN.search(data, head, body + 2):
             return body + 4, after
         at = after + 2
     return start, start

@@ -13,7 +13,7 @@ AUXILIARY_FORMATS: Final = frozenset({"TELEPHONE-EVENT", "CN", "RTX", "RED", "UL
 _SECTION_START: Final = re.compile(r"(?m)^(?=m=)")
 _MEDIA_LINE: Final = re.compile(r"m=(\S+) +(\S+) +(\S+)([^\r\n]*)")
 _RTPMAP: Final = re.compile(r"(?m)^a=rtpmap:(\d+) +([^/\s]+)")
-_RETRANSMISSION: Final = re.compile(r"(?m)^a=fmtp:(\d+) [^\r\n]*\bapt=(\d+)")  # RFC 4588 §8.1
+_RTX_FMTP_PATTERN: Final = re.compile(r"(?m)^a=fmtp:(\d+) [^\r\n]*\bapt=(\d+)")  # RFC 4588 §8.1
 _FORMAT_ATTRIBUTE: Final = re.compile(r"(?m)^a=(?:rtpmap|fmtp|rtcp-fb):(\d+)\b[^\n]*\n?")
 
 
@@ -41,7 +41,7 @@ def _filter_section(
     names = STATIC_PAYLOAD_TYPES | {key: name.upper() for key, name in _RTPMAP.findall(section)}
     formats = line[4].split()
     removed = {each for each in formats if not is_wanted(names.get(each, each))}
-    removed |= {rtx for rtx, original in _RETRANSMISSION.findall(section) if original in removed}
+    removed |= {rtx for rtx, original in _RTX_FMTP_PATTERN.findall(section) if original in removed}
     if not removed:
         return section
     kept = [each for each in formats if each not in removed]

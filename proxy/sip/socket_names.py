@@ -7,9 +7,9 @@ from typing import Final
 TRANSPORT_PARAM: Final = b";transport="
 
 
-def to_opensips_socket(reach: bytes) -> bytes:
+def to_opensips_socket(address: bytes) -> bytes:
     """Convert "host:port[;transport=x]" to OpenSIPS' "transport:host:port"."""
-    hostport, _, more = reach.partition(TRANSPORT_PARAM)
+    hostport, _, more = address.partition(TRANSPORT_PARAM)
     return (more.partition(b";")[0] or b"udp") + b":" + hostport
 
 

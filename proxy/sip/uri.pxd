@@ -20,12 +20,12 @@ from proxy.sip.grammar cimport (
     span_uri,
 )
 
-cdef int _URI_BYTES
-cdef int _PARAMS
-cdef int _AOR_BYTES
+cdef int _MAX_URI_BYTES
+cdef int _MAX_PARAMS
+cdef int _MAX_AOR_BYTES
 cdef dict _DEFAULT_PORTS
 cdef frozenset _ESCAPED_IN_USER
-cdef frozenset _RESERVED
+cdef frozenset _RESERVED_CHARACTERS
 cdef BytesBuilder _draft
 
 
@@ -58,24 +58,24 @@ cdef bint uri_slice_has_host(Bytes p, int start, int end, bytes host) noexcept
 @cython.locals(at=int, i=int)
 cdef int _check_characters(Bytes p, int end) except -2
 @cython.locals(i=int)
-cdef int _read_userinfo(Uri made, Bytes p, int start, int at) except -1
+cdef int _read_userinfo(Uri uri, Bytes p, int start, int at) except -1
 @cython.locals(i=int, first=int)
-cdef int _read_host_and_params(Uri made, Bytes p, int start, int end) except -1
+cdef int _read_host_and_params(Uri uri, Bytes p, int start, int end) except -1
 @cython.locals(i=int)
 cdef bytes _lower(bytes raw, Bytes p, int start, int end)
 @cython.locals(count=int, at=int, name_end=int, value=int)
-cdef int _read_params(Uri made, Bytes p, int i, int end) except -1
-cdef bytes _check_single_value(bytes before, bytes value, str name)
+cdef int _read_params(Uri uri, Bytes p, int i, int end) except -1
+cdef bytes _check_single_value(bytes earlier_value, bytes value, str name)
 cpdef bytes unescape_user(bytes user)
 @cython.locals(pieces=list, part=bytes, value=int)
-cdef bytes _unescaped(bytes text, frozenset kept)
+cdef bytes _unescaped(bytes text, frozenset keep_escaped)
 cpdef bytes canonical_ipv6(bytes host)
 cpdef bytes uri_with(Uri uri, bytes user, bytes host, object port)
 cdef bytes _canonical_host(Uri uri)
 @cython.locals(size=Py_ssize_t, at=Py_ssize_t)
 cdef bint _is_canonical_aor(Uri uri) noexcept
 @cython.locals(key=bytes, draft=BytesBuilder)
-cpdef bytes aor_key(Uri uri, bytes home=*)
+cpdef bytes aor_key(Uri uri, bytes domain=*)
 cpdef bytes legacy_aor_key(Uri uri)
 cdef dict _param_map(bytes text, bytes separator)
 @cython.locals(ours=dict, theirs=dict)

@@ -27,20 +27,20 @@ if not cython.compiled:
         span_uri,
     )
 
-_URI_BYTES = bounds.URI_BYTES
-_PARAMS = bounds.MAX_PARAMS
-_AOR_BYTES = bounds.AOR_BYTES
+_MAX_URI_BYTES = bounds.URI_BYTES
+_MAX_PARAMS = bounds.MAX_PARAMS
+_MAX_AOR_BYTES = bounds.AOR_BYTES
 _DEFAULT_PORTS = {b"sip": 5060, b"sips": 5061}
 # An escaped character equals its literal form (§19.1.4), with these exceptions. The first set would
 # move the end of the user part; the second has special meaning in parameters and headers (RFC 2396
 # §2.2).
 _ESCAPED_IN_USER = frozenset(b':@%"<>\\')
-_RESERVED = frozenset(b";/?&=+$,") | _ESCAPED_IN_USER
+_RESERVED_CHARACTERS = frozenset(b";/?&=+$,") | _ESCAPED_IN_USER
 _UNESCAPED_USER_CHARS = frozenset(
     b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.!~*'()&=+$,;?/"
 )
 _draft = BytesBuilder()
-_MATCHED_PARAMS = (b"user", b"ttl", b"method", b"maddr", b"transport")
+_MUST_MATCH_PARAMS = (b"user", b"ttl", b"method", b"maddr", b"transport")
 
 
 @cython.no_gc
@@ -112,7 +112,7 @@ def parse_uri(raw: bytes) -> Uri:
     if not cython.compiled:
         p = raw + b"\0"
     end = len(raw)
-    if end > _URI_BYTES:
+    if end > _MAX_URI_BYTES:
         raise BadUri("A URI is too long", 414)
     at = _check_characters(p, end)
     start = skip_scheme(p, 0, end)
@@ -182,37 +182,37 @@ def _check_characters(p: bytes, end: int) -> int:
     return at
 
 
-def _read_userinfo(made: Uri, p: bytes, start: int, at: int) -> int:
+def _read_userinfo(uri: Uri, p: bytes, start: int, at: int) -> int:
     i = start
     while i < at and p[i] != ord(":"):
         i += 1
     if i == start and i < at:
         raise BadUri("A URI with a password and no user")
-    made.user = slice_bytes(made.raw, start, i)
+    uri.user = slice_bytes(uri.raw, start, i)
     if i < at:
-        made.password = slice_bytes(made.raw, i + 1, at)
-        if contains_text(made.password, b":"):
+        uri.password = slice_bytes(uri.raw, i + 1, at)
+        if contains_text(uri.password, b":"):
             raise BadUri("A URI with a colon in its password")
     return 0
 
 
-def _read_host_and_params(made: Uri, p: bytes, start: int, end: int) -> int:
+def _read_host_and_params(uri: Uri, p: bytes, start: int, end: int) -> int:
     i = scan_host(p, start, end)
     if p[start] == ord("["):
-        made.host_is_v6 = True
-        made.host = _lower(made.raw, p, start + 1, i - 1).replace(b":::", b"::")
+        uri.host_is_v6 = True
+        uri.host = _lower(uri.raw, p, start + 1, i - 1).replace(b":::", b"::")
     else:
-        made.host = _lower(made.raw, p, start, i)
+        uri.host = _lower(uri.raw, p, start, i)
     if i < end and p[i] == ord(":"):
         first = i + 1
         i = skip_digits(p, first, end)
-        made.port = parse_port(p, first, i)
+        uri.port = parse_port(p, first, i)
     if i < end and p[i] == ord(";"):
         first = i + 1
-        i = _read_params(made, p, first, end)
-        made.params = slice_bytes(made.raw, first, i)
+        i = _read_params(uri, p, first, end)
+        uri.params = slice_bytes(uri.raw, first, i)
     if i < end and p[i] == ord("?"):
-        made.headers = slice_bytes(made.raw, i + 1, end)
+        uri.headers = slice_bytes(uri.raw, i + 1, end)
     elif i < end:
         raise BadUri("A URI with a bad host or port")
     return 0
@@ -225,12 +225,12 @@ def _lower(raw: bytes, p: bytes, start: int, end: int) -> bytes:
     return slice_bytes(raw, start, end)
 
 
-def _read_params(made: Uri, p: bytes, i: int, end: int) -> int:
+def _read_params(uri: Uri, p: bytes, i: int, end: int) -> int:
     """Scan the URI parameters from `i`, storing lr, transport and maddr; return their end."""
     count = 0
     while True:
         count += 1
-        if count > _PARAMS:
+        if count > _MAX_PARAMS:
             raise BadUri("A URI with too many parameters")
         at = i
         while i < end and p[i] != ord("=") and p[i] != ord(";") and p[i] != ord("?"):
@@ -246,25 +246,25 @@ def _read_params(made: Uri, p: bytes, i: int, end: int) -> int:
                 raise BadUri("A URI with a parameter that has no name")
             # tolerate ";;", which some phones send
         elif equals_ignore_case(p, at, name_end, b"lr"):
-            made.lr = True
+            uri.lr = True
         elif equals_ignore_case(p, at, name_end, b"transport"):
-            made.transport = _check_single_value(
-                made.transport, _lower(made.raw, p, value, i), "transport"
+            uri.transport = _check_single_value(
+                uri.transport, _lower(uri.raw, p, value, i), "transport"
             )
         elif equals_ignore_case(p, at, name_end, b"maddr"):
-            made.maddr = _check_single_value(made.maddr, _lower(made.raw, p, value, i), "maddr")
+            uri.maddr = _check_single_value(uri.maddr, _lower(uri.raw, p, value, i), "maddr")
         if i == end or p[i] == ord("?"):
             return i
         i += 1
 
 
-def _check_single_value(before: bytes, value: bytes, name: str) -> bytes:
+def _check_single_value(earlier_value: bytes, value: bytes, name: str) -> bytes:
     """Return the value of the URI parameter `name`, checking that a repeat does not contradict it.
 
-    `before` is the value of an earlier occurrence in the same URI, if any. Raise BadUri if the two
-    differ.
+    `earlier_value` is the value of an earlier occurrence in the same URI, if any. Raise BadUri if
+    the two differ.
     """
-    if before and value != before:
+    if earlier_value and value != earlier_value:
         raise BadUri(f"A URI with two different {name} parameters")
     return value
 
@@ -274,14 +274,14 @@ def unescape_user(user: bytes) -> bytes:
     return _unescaped(user, _ESCAPED_IN_USER) if contains_text(user, b"%") else user
 
 
-def _unescaped(text: bytes, kept: frozenset[int]) -> bytes:
-    """Decode the percent-escapes of printable characters, except those in `kept`."""
+def _unescaped(text: bytes, keep_escaped: frozenset[int]) -> bytes:
+    """Decode the percent-escapes of printable characters, except those in `keep_escaped`."""
     first, *rest = text.split(b"%")
     pieces = [first]
     for part in rest:
         value = int(part[:2], 16)
         # Keep %00 escaped, because it would truncate a C string (RFC 4475 §3.1.1.5).
-        if 0x20 < value < 0x7F and value not in kept:
+        if 0x20 < value < 0x7F and value not in keep_escaped:
             pieces.append(bytes((value,)) + part[2:])
         else:
             pieces.append(b"%" + part[:2].upper() + part[2:])
@@ -342,39 +342,39 @@ def _is_canonical_aor(uri: Uri) -> bool:
     at = size - len(uri.host)
     return (
         len(uri.scheme) + len(uri.user) + 2 == at
-        and size <= _AOR_BYTES
+        and size <= _MAX_AOR_BYTES
         and slice_equals(uri.raw, at, size, uri.host)
         and not contains_text(uri.user, b"%")
     )
 
 
-def aor_key(uri: Uri, home: bytes = b"") -> bytes:
+def aor_key(uri: Uri, domain: bytes = b"") -> bytes:
     """Return the canonical `user@host` key of a location record (RFC 3261 §10.3 step 5).
 
-    If `home` is given, it replaces the URI's host as the domain. The port is omitted because it
+    If `domain` is given, it replaces the URI's host as the domain. The port is omitted because it
     does not identify the user.
     """
     if not uri.is_sip:
         key = uri.scheme + b":" + uri.user
     elif uri.user:
-        if _is_canonical_aor(uri) and (not home or home == uri.host):
+        if _is_canonical_aor(uri) and (not domain or domain == uri.host):
             return slice_bytes(uri.raw, len(uri.scheme) + 1, len(uri.raw))
         draft = _draft
         draft.reset()
         draft.add(unescape_user(uri.user))
         draft.add(b"@")
-        draft.add(home or _canonical_host(uri))
+        draft.add(domain or _canonical_host(uri))
         key = draft.to_bytes()
     else:
-        key = home or _canonical_host(uri)
-    if len(key) > _AOR_BYTES:
+        key = domain or _canonical_host(uri)
+    if len(key) > _MAX_AOR_BYTES:
         raise BadMessage("An address-of-record is too long")
     return key
 
 
 def legacy_aor_key(uri: Uri) -> bytes:
     """Return the AoR key that version 0.1.0 used, which kept the host, port and escapes."""
-    user = _unescaped(uri.user, _RESERVED) if contains_text(uri.user, b"%") else uri.user
+    user = _unescaped(uri.user, _RESERVED_CHARACTERS) if contains_text(uri.user, b"%") else uri.user
     key = user + b"@" + _canonical_host(uri)
     if uri.port and uri.port != _DEFAULT_PORTS[uri.scheme]:
         key += b":%d" % uri.port
@@ -384,7 +384,7 @@ def legacy_aor_key(uri: Uri) -> bytes:
 def _param_map(text: bytes, separator: bytes) -> dict[bytes, bytes]:
     found = {}
     for part in text.split(separator) if text else ():
-        name, _, value = _unescaped(part, _RESERVED).partition(b"=")
+        name, _, value = _unescaped(part, _RESERVED_CHARACTERS).partition(b"=")
         found[name.lower()] = value.lower()
     return found
 
@@ -405,7 +405,7 @@ def uri_equal(a: Uri, b: Uri) -> bool:
         return False
     ours = _param_map(a.params, b";")
     theirs = _param_map(b.params, b";")
-    for name in _MATCHED_PARAMS:
+    for name in _MUST_MATCH_PARAMS:
         if (name in ours) != (name in theirs):
             return False
     for name, value in ours.items():

@@ -24,9 +24,10 @@ from proxy.sip.grammar cimport (
 )
 
 cdef long long _MAX_CSEQ
-cdef int _TAG_BYTES
-cdef unsigned long long _PROTOCOL
-cdef unsigned long long _BRANCH, _RPORT, _RECEIVED, _MADDR, _TTL, _TAG, _Q, _EXPIRES, _REG_ID
+cdef int _MAX_TAG_BYTES
+cdef unsigned long long _VIA_PROTOCOL_PREFIX
+cdef unsigned long long _BRANCH_PARAM, _RPORT_PARAM, _RECEIVED_PARAM, _MADDR_PARAM, _TTL_PARAM
+cdef unsigned long long _TAG_PARAM, _Q_PARAM, _EXPIRES_PARAM, _REG_ID_PARAM
 cdef unsigned long long _BRANCH_PREFIX, _RPORT_PREFIX, _RECEIVED_PREFIX, _TAG_PREFIX, _SIP_URI
 cdef unsigned long long _FIVE_BYTE_MASK
 
@@ -54,9 +55,9 @@ cdef int scan_cseq(Bytes p, int start, int end, int *out) except -1
 cdef int scan_single_address(Bytes p, int start, int end, int *out) except -1
 @cython.locals(i=int)
 cdef bint _scan_comma_display_name(Bytes p, int start, int end, int *out) except *
-cdef int _scan_party(Bytes p, int start, int end, int *out) except -1
+cdef int _scan_from_or_to(Bytes p, int start, int end, int *out) except -1
 cdef int _check_tag(int *out) except -1
-cdef int _scan_party_lenient(Bytes p, int start, int end, int *out, str name) except -1
+cdef int _scan_from_or_to_lenient(Bytes p, int start, int end, int *out, str name) except -1
 cdef int scan_from_and_to(
     Bytes p, int from_start, int from_end, int *from_at, int to_start, int to_end, int *to_at
 ) except -1

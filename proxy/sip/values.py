@@ -33,17 +33,17 @@ if not cython.compiled:
     )
 
 _MAX_CSEQ = bounds.MAX_CSEQ
-_TAG_BYTES = bounds.TAG_BYTES
-_PROTOCOL = int.from_bytes(b"SIP/2.0/", "little")
-_BRANCH = int.from_bytes(b"branch", "little")
-_RPORT = int.from_bytes(b"rport", "little")
-_RECEIVED = int.from_bytes(b"received", "little")
-_MADDR = int.from_bytes(b"maddr", "little")
-_TTL = int.from_bytes(b"ttl", "little")
-_TAG = int.from_bytes(b"tag", "little")
-_Q = int.from_bytes(b"q", "little")
-_EXPIRES = int.from_bytes(b"expires", "little")
-_REG_ID = int.from_bytes(b"reg-id", "little")
+_MAX_TAG_BYTES = bounds.TAG_BYTES
+_VIA_PROTOCOL_PREFIX = int.from_bytes(b"SIP/2.0/", "little")
+_BRANCH_PARAM = int.from_bytes(b"branch", "little")
+_RPORT_PARAM = int.from_bytes(b"rport", "little")
+_RECEIVED_PARAM = int.from_bytes(b"received", "little")
+_MADDR_PARAM = int.from_bytes(b"maddr", "little")
+_TTL_PARAM = int.from_bytes(b"ttl", "little")
+_TAG_PARAM = int.from_bytes(b"tag", "little")
+_Q_PARAM = int.from_bytes(b"q", "little")
+_EXPIRES_PARAM = int.from_bytes(b"expires", "little")
+_REG_ID_PARAM = int.from_bytes(b"reg-id", "little")
 # Common spellings, including the preceding delimiter, to be compared as one 64-bit word.
 _BRANCH_PREFIX = int.from_bytes(b";branch=", "little")
 _RPORT_PREFIX = int.from_bytes(b";rport", "little")
@@ -55,7 +55,7 @@ _FIVE_BYTE_MASK = 0xFFFFFFFFFF  # mask for five bytes of a word
 
 def _scan_protocol(p: bytes, i: int, end: int) -> int:
     """Return the index after `SIP / 2.0 /` and white space (RFC 3261 §25.1 sent-protocol)."""
-    if i + 8 < end and word_at(p, i) == _PROTOCOL and TOKEN[p[i + 8]]:
+    if i + 8 < end and word_at(p, i) == _VIA_PROTOCOL_PREFIX and TOKEN[p[i + 8]]:
         return i + 8
     if not equals_ignore_case(p, i, min(i + 3, end), b"sip"):
         raise BadMessage("Via: the protocol is not SIP")
@@ -124,7 +124,7 @@ def scan_via(p: bytes, start: int, end: int, out: list[int]) -> int:
 
 def _scan_via_fast(p: bytes, i: int, end: int, out: list[int]) -> int:
     """Fast path of `scan_via` for a typical Via; return -1 if the full scan is needed."""
-    if i + 16 > end or word_at(p, i) != _PROTOCOL or p[i + 11] != ord(" "):
+    if i + 16 > end or word_at(p, i) != _VIA_PROTOCOL_PREFIX or p[i + 11] != ord(" "):
         return -1
     if not (TOKEN[p[i + 8]] and TOKEN[p[i + 9]] and TOKEN[p[i + 10]]):
         return -1
@@ -199,17 +199,17 @@ def _scan_via_params(p: bytes, i: int, end: int, out: list[int]) -> int:
         name = packed_name_at(p, out[20], out[21], end)
         out[13] = out[21] if out[22] < 0 else out[23]
         slot = 0
-        if name == _BRANCH:
+        if name == _BRANCH_PARAM:
             slot = 5
-        elif name == _RPORT:
+        elif name == _RPORT_PARAM:
             slot = 9
             out[11] = out[21]
-        elif name == _RECEIVED:
+        elif name == _RECEIVED_PARAM:
             slot = 7
             out[19] = out[20]
-        elif name == _MADDR:
+        elif name == _MADDR_PARAM:
             slot = 15
-        elif name == _TTL:
+        elif name == _TTL_PARAM:
             slot = 17
         if slot == 0:
             continue
@@ -335,18 +335,18 @@ def _scan_address_params(p: bytes, i: int, end: int, out: list[int]) -> int:
         name = packed_name_at(p, at, out[21], end)
         out[5] = out[21] if out[22] < 0 else out[23]
         slot = 0
-        if name == _TAG:
+        if name == _TAG_PARAM:
             slot = 6
             # CVE-2018-14767: a tag without a value.
             if out[22] < 0 or out[22] == out[23] or p[out[22]] == ord('"'):
                 raise BadMessage("A tag without a value")
-        elif name == _Q:
+        elif name == _Q_PARAM:
             slot = 10
-        elif name == _EXPIRES:
+        elif name == _EXPIRES_PARAM:
             slot = 12
         elif name == 0 and equals_ignore_case(p, at, out[21], b"+sip.instance"):
             slot = 14
-        elif name == _REG_ID:
+        elif name == _REG_ID_PARAM:
             slot = 16
         if slot:
             if out[slot] >= 0:
@@ -413,7 +413,7 @@ def _scan_comma_display_name(p: bytes, start: int, end: int, out: list[int]) -> 
     return True
 
 
-def _scan_party(p: bytes, start: int, end: int, out: list[int]) -> int:
+def _scan_from_or_to(p: bytes, start: int, end: int, out: list[int]) -> int:
     """Scan a From or To value, and check that it has one address and a short enough tag."""
     if scan_name_addr(p, start, end, out) != end:
         raise BadMessage("more than one address")
@@ -421,7 +421,7 @@ def _scan_party(p: bytes, start: int, end: int, out: list[int]) -> int:
 
 
 def _check_tag(out: list[int]) -> int:
-    if out[6] >= 0 and out[7] - out[6] > _TAG_BYTES:
+    if out[6] >= 0 and out[7] - out[6] > _MAX_TAG_BYTES:
         raise BadMessage("the tag is too long")
     return 0
 
@@ -437,15 +437,15 @@ def scan_from_and_to(
 ) -> int:
     """Scan the From and To values into `from_at` and `to_at`, as `scan_name_addr` does."""
     try:
-        _scan_party(p, from_start, from_end, from_at)
-        _scan_party(p, to_start, to_end, to_at)
+        _scan_from_or_to(p, from_start, from_end, from_at)
+        _scan_from_or_to(p, to_start, to_end, to_at)
     except BadMessage:
-        _scan_party_lenient(p, from_start, from_end, from_at, "From")
-        _scan_party_lenient(p, to_start, to_end, to_at, "To")
+        _scan_from_or_to_lenient(p, from_start, from_end, from_at, "From")
+        _scan_from_or_to_lenient(p, to_start, to_end, to_at, "To")
     return 0
 
 
-def _scan_party_lenient(p: bytes, start: int, end: int, out: list[int], name: str) -> int:
+def _scan_from_or_to_lenient(p: bytes, start: int, end: int, out: list[int], name: str) -> int:
     """Scan a From or To value, also accepting an unquoted display name that contains a comma.
 
     If the value is invalid, the BadMessage error starts with the header name `name`.

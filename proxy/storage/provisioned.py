@@ -65,18 +65,20 @@ def record_id_for_key(table: str, key: Sequence[object]) -> int:
     return _hash_text("\x1f".join([table, *map(str, key)]))
 
 
-def row_checksum(names: Sequence[str], row: Sequence[Any]) -> int:
+def row_checksum(column_names: Sequence[str], row: Sequence[Any]) -> int:
     """Return a row's checksum, ignoring empty columns because newer schemas have more."""
-    said = [f"{n}={v}" for n, v in zip(names, row, strict=True) if v is not None and v != ""]
-    return _hash_text("\x1f".join(said))
+    assignments = [
+        f"{n}={v}" for n, v in zip(column_names, row, strict=True) if v is not None and v != ""
+    ]
+    return _hash_text("\x1f".join(assignments))
 
 
-def combine_checksums(total: int, more: int) -> int:
+def combine_checksums(total: int, row_checksum: int) -> int:
     """Add a row's checksum to the checksum of a set of rows, regardless of their order.
 
     The checksum of an empty set is 0.
     """
-    return (total + more) % MAX_BIGINT
+    return (total + row_checksum) % MAX_BIGINT
 
 
 def _hash_text(text: str) -> int:
@@ -92,13 +94,13 @@ def initial_record_version(node: int) -> int:
     return MAX_NODE_ID - node
 
 
-def next_record_version(now_ms: int, node: int, former: int) -> int:
+def next_record_version(now_ms: int, node: int, previous_version: int) -> int:
     """Return the version to assign to a provisioned record whose rows have just changed.
 
     It is built from the time and the node ID, and is always higher than the record's previous
-    version `former`, even with clock skew.
+    version `previous_version`, even with clock skew.
     """
-    return max(now_ms, (former >> NODE_BITS) + 1) << NODE_BITS | node
+    return max(now_ms, (previous_version >> NODE_BITS) + 1) << NODE_BITS | node
 
 
 class ProvisionedRecordIndex:
@@ -112,22 +114,22 @@ class ProvisionedRecordIndex:
         self.tables: dict[str, dict[int, ProvisionedRecordState]] = {table: {} for table in tables}
         self.bucket_checksums = array("Q", bytes(8 * BUCKETS))
 
-    def set_record_state(self, table: str, number: int, state: ProvisionedRecordState) -> None:
+    def set_record_state(self, table: str, record_id: int, state: ProvisionedRecordState) -> None:
         """Store the new state of a record and update its bucket's checksum."""
-        former = self.tables[table].get(number)
+        former = self.tables[table].get(record_id)
         if former is not None:
-            self._toggle_in_bucket(number, former.told)
-        self._toggle_in_bucket(number, state.told)
-        self.tables[table][number] = state
+            self._toggle_in_bucket(record_id, former.told)
+        self._toggle_in_bucket(record_id, state.told)
+        self.tables[table][record_id] = state
 
-    def _toggle_in_bucket(self, number: int, checksum: int) -> None:
+    def _toggle_in_bucket(self, record_id: int, checksum: int) -> None:
         """Add a record's checksum to the checksum of its bucket, or remove it if already included.
 
         Both are the same XOR operation.
         """
         if checksum:  # a deleted record counts as if it had never existed
-            mixed = (number ^ checksum * _HASH_MULTIPLIER) & 0xFFFF_FFFF_FFFF_FFFF
-            self.bucket_checksums[number >> _BUCKET_SHIFT] ^= mixed
+            mixed = (record_id ^ checksum * _HASH_MULTIPLIER) & 0xFFFF_FFFF_FFFF_FFFF
+            self.bucket_checksums[record_id >> _BUCKET_SHIFT] ^= mixed
 
     @property
     def root_hash(self) -> int:
@@ -136,50 +138,52 @@ class ProvisionedRecordIndex:
             blake2b(self.bucket_checksums.tobytes(), digest_size=8).digest(), "little"
         )
 
-    def needs_update(self, table: str, number: int, version: int, checksum: int) -> bool:
+    def needs_update(self, table: str, record_id: int, version: int, checksum: int) -> bool:
         """Return True if a peer's copy of a provisioned record should replace the local one.
 
         That is the case if the record is unknown here, or if the peer's copy is newer and has
         different contents.
         """
-        state = self.tables[table].get(number)
+        state = self.tables[table].get(record_id)
         return state is None or (checksum != state.told and version > state.version)
 
-    def differing_buckets(self, theirs: Sequence[int], first: int) -> Iterator[int]:
+    def differing_buckets(self, peer_checksums: Sequence[int], first_bucket: int) -> Iterator[int]:
         """Yield the indexes of the record buckets whose checksums differ from a peer's.
 
-        The comparison starts at the bucket `first`.
+        The comparison starts at the bucket `first_bucket`.
         """
-        return (n for n in range(first, BUCKETS) if self.bucket_checksums[n] != theirs[n])
+        return (
+            n for n in range(first_bucket, BUCKETS) if self.bucket_checksums[n] != peer_checksums[n]
+        )
 
     def changed_record_ids(
-        self, table: str, numbers: Iterable[int], sums: Mapping[int, int]
+        self, table: str, record_ids: Iterable[int], checksums: Mapping[int, int]
     ) -> list[int]:
         """Return the IDs of the provisioned records whose rows have changed in the local database.
 
-        Only the IDs in `numbers` are checked. `sums` holds the current checksums of the records
-        that still exist.
+        Only the IDs in `record_ids` are checked. `checksums` holds the current checksums of the
+        records that still exist.
         """
         states = self.tables[table]
         return [
             number
-            for number in numbers
-            if sums.get(number, 0) != (states[number].here if number in states else 0)
+            for number in record_ids
+            if checksums.get(number, 0) != (states[number].here if number in states else 0)
         ]
 
 
-def is_mass_deletion(gone: int, left: int) -> bool:
+def is_mass_deletion(deleted_count: int, remaining_count: int) -> bool:
     """Return True if so many provisioned records vanished that a re-import may be under way.
 
-    `gone` is the number of records that disappeared from the table at once, and `left` is the
-    number that remain.
+    `deleted_count` is the number of records that disappeared from the table at once, and
+    `remaining_count` is the number that remain.
     """
-    return gone > MASS_DELETE_THRESHOLD and gone > left
+    return deleted_count > MASS_DELETE_THRESHOLD and deleted_count > remaining_count
 
 
-def record_bucket_index(number: int) -> int:
+def record_bucket_index(record_id: int) -> int:
     """Return the index of the checksum bucket to which a provisioned record's ID belongs."""
-    return number >> _BUCKET_SHIFT
+    return record_id >> _BUCKET_SHIFT
 
 
 def bucket_id_range(bucket: int) -> tuple[int, int]:

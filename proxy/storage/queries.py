@@ -24,7 +24,7 @@ Fields = list[bytes | None]
 
 _QUERY_HEADER: Final = struct.Struct("<BHI")
 _RESULT_HEADER: Final = struct.Struct("<IBB")
-_NULL: Final = 0xFFFF_FFFF
+_NULL_FIELD_LENGTH: Final = 0xFFFF_FFFF
 _MAX_FIELDS: Final = 0xFFFF
 _ALL_BYTE_VALUES: Final = bytes(range(256))
 
@@ -83,9 +83,9 @@ class QueryResultPart(NamedTuple):
     rows: list[Fields]
 
 
-def encode_storage_query(question: StorageQuery) -> bytes:
+def encode_storage_query(query: StorageQuery) -> bytes:
     """Serialize a storage query."""
-    kind, asker, number, fields = question
+    kind, asker, number, fields = query
     return _encode_rows(_QUERY_HEADER.pack(kind, asker, number), [fields])
 
 
@@ -126,19 +126,19 @@ def _encode_rows(header: bytes, rows: list[Fields]) -> bytes:
     for fields in rows:
         if len(fields) > _MAX_FIELDS:
             raise ValueError("too many fields")
-        _add_integer(draft, len(fields), 2)
+        _append_integer(draft, len(fields), 2)
         for field in fields:
-            _add_integer(draft, _NULL if field is None else len(field), 4)
+            _append_integer(draft, _NULL_FIELD_LENGTH if field is None else len(field), 4)
             if field is not None:
                 draft.add(field)
     return draft.to_bytes()
 
 
-def _add_integer(draft: BytesBuilder, value: int, size: int) -> None:
+def _append_integer(buffer: BytesBuilder, value: int, size: int) -> None:
     """Append a little-endian integer of `size` bytes."""
     for index in range(size):
         byte = value >> 8 * index & 0xFF
-        draft.add_slice(_ALL_BYTE_VALUES, byte, byte + 1)
+        buffer.add_slice(_ALL_BYTE_VALUES, byte, byte + 1)
 
 
 def _decode_fields(data: bytes, at: int) -> tuple[Fields, int]:
@@ -154,7 +154,7 @@ def _decode_fields(data: bytes, at: int) -> tuple[Fields, int]:
             raise ValueError("truncated field")
         length = get_u32(p, at)
         at += 4
-        if length == _NULL:
+        if length == _NULL_FIELD_LENGTH:
             fields.append(None)
             continue
         if at + length > end:

@@ -1,10 +1,11 @@
-"""Shared page that tells workers which registration writes the database rejected.
+"""A list in shared memory that tells workers which registration writes the database rejected.
 
-The storage process updates the page before it reports that all changes up to that point are
-written. A write is identified by a mark: a hash of its AoR and version. The page holds a u64
-position followed by the marks of the most recent rejected writes. If more writes were rejected at
-once than fit on the page, any change before that position in the change ring may have been among
-them.
+The storage process updates the list before it reports that all changes up to that point are
+written. A write is identified by a hash of its AoR and version.
+
+The list holds a u64 position followed by the hashes of the most recent rejected writes. If more
+writes were rejected at once than fit, any change before that position in the change ring (the
+shared log of table writes) may have been among them.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ class RejectedWrites:
         self.page = page
         self.uncertain_before = 0
         self.change_hashes: frozenset[int] = frozenset()
-        self._serial = 0
+        self._loaded_change_serial = 0
 
     def reload_if_changed(self) -> bool:
         """Reload the list of rejected database writes from shared memory if it has changed.
@@ -45,8 +46,8 @@ class RejectedWrites:
         Return True if the storage process has ever published a rejected write.
         """
         serial = self.page.change_serial
-        if serial != self._serial:
-            self._serial = serial
+        if serial != self._loaded_change_serial:
+            self._loaded_change_serial = serial
             self.uncertain_before, *marks = array("Q", self.page.read() or bytes(8))
             self.change_hashes = frozenset(marks)
         return serial != 0
@@ -63,13 +64,13 @@ class RejectedWriteLog:
         self.uncertain_before, *marks = array("Q", page.read() or bytes(8))
         self.change_hashes = deque(marks, MAX_REJECTED_WRITES)
 
-    def add(self, marks: Iterable[int], position: int) -> None:
+    def add(self, change_hashes: Iterable[int], position: int) -> None:
         """Tell the workers, through shared memory, which registration writes the database rejected.
 
-        `marks` are the writes' hashes from `aor_change_hash`. All of the writes precede `position`
-        in the change ring.
+        `change_hashes` are the writes' hashes from `aor_change_hash`. All of the writes precede
+        `position` in the change ring.
         """
-        new = list(marks)
+        new = list(change_hashes)
         if new:
             if len(new) > MAX_REJECTED_WRITES:
                 self.uncertain_before = position

@@ -33,9 +33,9 @@ SYNC_REQUEST: Final = 2
 SYNC_RESPONSE: Final = 3
 # record bytes after which a response is sent; a single record may exceed this
 MESSAGE_BYTES: Final = 65_536
-_HEAD: Final = Struct("<BQ")
-_ROOT: Final = Struct("<Q")
-_BUCKET: Final = Struct("<H")
+_MESSAGE_HEADER_STRUCT: Final = Struct("<BQ")
+_ROOT_HASH_STRUCT: Final = Struct("<Q")
+_BUCKET_INDEX_STRUCT: Final = Struct("<H")
 
 Row = list[Any]
 
@@ -72,38 +72,42 @@ def table_names_hash(tables: Sequence[str]) -> int:
     return int.from_bytes(digest, "little")
 
 
-def encode_root_announcement(mark: int, root: int) -> bytes:
+def encode_root_announcement(tables_hash: int, root_hash: int) -> bytes:
     """Serialize the message that tells peers the checksum over all of this node's provisioned rows.
 
     A peer whose own checksum differs then requests the differing rows.
     """
-    return _HEAD.pack(ROOT_ANNOUNCEMENT, mark) + _ROOT.pack(root)
-
-
-def encode_sync_request(mark: int, first: int, sums: array[int]) -> bytes:
-    """Serialize a request for the provisioned rows in which a peer differs from this node.
-
-    `sums` holds this node's checksum for each bucket of records, and `first` is the bucket at which
-    the peer starts comparing.
-    """
-    return (
-        _HEAD.pack(SYNC_REQUEST, mark) + _BUCKET.pack(first) + _swap_if_big_endian(sums).tobytes()
+    return _MESSAGE_HEADER_STRUCT.pack(ROOT_ANNOUNCEMENT, tables_hash) + _ROOT_HASH_STRUCT.pack(
+        root_hash
     )
 
 
-def encode_sync_response(mark: int, answer: RowSyncResponse) -> bytes:
+def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: array[int]) -> bytes:
+    """Serialize a request for the provisioned rows in which a peer differs from this node.
+
+    `bucket_checksums` holds this node's checksum for each bucket of records, and `first_bucket` is
+    the bucket at which the peer starts comparing.
+    """
+    return (
+        _MESSAGE_HEADER_STRUCT.pack(SYNC_REQUEST, tables_hash)
+        + _BUCKET_INDEX_STRUCT.pack(first_bucket)
+        + _swap_if_big_endian(bucket_checksums).tobytes()
+    )
+
+
+def encode_sync_response(tables_hash: int, response: RowSyncResponse) -> bytes:
     """Serialize the response that sends a peer the provisioned rows in which it differs."""
-    records = [tuple(record) for record in answer.records]
-    told = {"columns": answer.columns, "rows": records, "next": answer.next_bucket}
-    return _HEAD.pack(SYNC_RESPONSE, mark) + _json(told)
+    records = [tuple(record) for record in response.records]
+    told = {"columns": response.columns, "rows": records, "next": response.next_bucket}
+    return _MESSAGE_HEADER_STRUCT.pack(SYNC_RESPONSE, tables_hash) + _encode_json(told)
 
 
 def encoded_record_size(record: ProvisionedRecord) -> int:
     """Return the size in bytes of a record in a sync response."""
-    return len(_json(tuple(record)))
+    return len(_encode_json(tuple(record)))
 
 
-def _json(value: object) -> bytes:
+def _encode_json(value: object) -> bytes:
     return orjson.dumps(value, default=_json_default, option=orjson.OPT_PASSTHROUGH_DATETIME)
 
 
@@ -114,18 +118,22 @@ def decode(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | RowSyn
     payload.
     """
     try:
-        kind, mark = _HEAD.unpack_from(data)
+        kind, mark = _MESSAGE_HEADER_STRUCT.unpack_from(data)
         if kind == ROOT_ANNOUNCEMENT:
-            return kind, mark, _ROOT.unpack_from(data, _HEAD.size)[0]
+            return kind, mark, _ROOT_HASH_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)[0]
         if kind == SYNC_REQUEST:
-            (first,) = _BUCKET.unpack_from(data, _HEAD.size)
-            at = _HEAD.size + _BUCKET.size
+            (first,) = _BUCKET_INDEX_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)
+            at = _MESSAGE_HEADER_STRUCT.size + _BUCKET_INDEX_STRUCT.size
             sums = array("Q", data[at : at + 8 * BUCKETS])
             if len(sums) != BUCKETS:
                 raise ValueError("truncated query")
             return kind, mark, (first, _swap_if_big_endian(sums))
         if kind == SYNC_RESPONSE:
-            return kind, mark, _parse_sync_response(orjson.loads(data[_HEAD.size :]))
+            return (
+                kind,
+                mark,
+                _parse_sync_response(orjson.loads(data[_MESSAGE_HEADER_STRUCT.size :])),
+            )
     except (error, AttributeError, KeyError, TypeError) as wrong:
         raise ValueError(f"invalid table replication message: {wrong}") from None
     raise ValueError(f"unknown table replication message type {kind}")

@@ -52,16 +52,16 @@ class VersionColumn(NamedTuple):
         """The length of the marker that precedes the version."""
         return len(self.marker)
 
-    def sql_literal(self, text: str, dialect: str, behind_mark: bool = False) -> str:
+    def sql_literal(self, text: str, dialect: str, with_marker: bool = False) -> str:
         """Return an SQL literal for the hex digits of a row version.
 
-        If `behind_mark` is True, the literal starts with the prefix that marks a column value as a
+        If `with_marker` is True, the literal starts with the prefix that marks a column value as a
         sipherd version.
         """
         if isinstance(self.marker, bytes):
-            digits = ((self.marker if behind_mark else b"") + text.encode()).hex()
+            digits = ((self.marker if with_marker else b"") + text.encode()).hex()
             return f"'\\x{digits}'::bytea" if dialect == POSTGRESQL else f"X'{digits}'"
-        return f"'{self.marker if behind_mark else ''}{text}'"
+        return f"'{self.marker if with_marker else ''}{text}'"
 
     def invalid_version_sql(self, dialect: str, row: str = "") -> str:
         """Return an SQL condition that is true if a row's version column holds no valid version."""
@@ -88,9 +88,13 @@ ON_CONFLICT_INSERTS: Final[dict[str, Callable[[Table], sqlite.Insert | postgresq
 }
 
 
-def upsert_unless_older(rows: VersionColumn, dialect: str) -> Insert:
+def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
     """Build an upsert that leaves the existing row unchanged if that row is newer."""
-    table, column, begins = rows.table, rows.column, rows.marker_length
+    table, column, begins = (
+        version_column.table,
+        version_column.column,
+        version_column.marker_length,
+    )
     (key,) = table.primary_key.columns
     names = [each.name for each in table.columns if each is not key]
     if dialect in ON_CONFLICT_INSERTS:
@@ -99,9 +103,10 @@ def upsert_unless_older(rows: VersionColumn, dialect: str) -> Insert:
         differs = "IS DISTINCT FROM" if dialect == POSTGRESQL else "IS NOT"
         newer = text(
             f"substr({old}{column}, 1, {begins}) {differs} "
-            f"{rows.sql_literal('', dialect, True)} OR "
-            f"{rows.version_sql(dialect, old)} <= {rows.version_sql(dialect, 'excluded.')} OR "
-            f"{rows.invalid_version_sql(dialect, old)}".replace(":", "\\:")
+            f"{version_column.sql_literal('', dialect, True)} OR "
+            f"{version_column.version_sql(dialect, old)} <= "
+            f"{version_column.version_sql(dialect, 'excluded.')} OR "
+            f"{version_column.invalid_version_sql(dialect, old)}".replace(":", "\\:")
         )
         return insert.on_conflict_do_update(
             index_elements=[key], set_={name: new[name] for name in names}, where=newer
@@ -115,7 +120,7 @@ def upsert_unless_older(rows: VersionColumn, dialect: str) -> Insert:
     is_newer = (
         f"LEFT({old}.{column},{end})>CAST(LEFT(VALUES({column}),{end}) AS BINARY) AND "
         f"LEFT({old}.{column},{end})<=CAST("
-        f"{rows.sql_literal(MAX_VERSION_HEX, dialect, True)} AS BINARY)"
+        f"{version_column.sql_literal(MAX_VERSION_HEX, dialect, True)} AS BINARY)"
     ).replace(":", "\\:")
     return insert_mysql.on_duplicate_key_update(
         [(name, text(f"IF({is_newer},{old}.`{name}`,VALUES(`{name}`))")) for name in names]
@@ -156,21 +161,26 @@ def update_refreshed_contact(dialect: str) -> TextClause:
 
 
 @cache
-def delete_unless_newer(rows: VersionColumn, dialect: str) -> Delete:
-    """Build a DELETE for a row that is not newer than version `known` (16 hex digits)."""
-    (key,) = rows.table.primary_key.columns
+def delete_unless_newer(version_column: VersionColumn, dialect: str) -> Delete:
+    """Build a DELETE that removes a row only if its version is not newer than the expected one.
+
+    The expected version is the bound parameter `known`, as 16 hex digits.
+    """
+    (key,) = version_column.table.primary_key.columns
     known: BindParameter[Any] = bindparam("known")
-    ours: BindParameter[Any] = bindparam("ours", rows.marker)
+    ours: BindParameter[Any] = bindparam("ours", version_column.marker)
     condition = (
-        f"({rows.column} IS NULL OR substr({rows.column}, 1, {rows.marker_length}) <> :ours "
-        f"OR {rows.version_sql(dialect)} <= :known OR {rows.invalid_version_sql(dialect)})"
+        f"({version_column.column} IS NULL "
+        f"OR substr({version_column.column}, 1, {version_column.marker_length}) <> :ours "
+        f"OR {version_column.version_sql(dialect)} <= :known "
+        f"OR {version_column.invalid_version_sql(dialect)})"
     )
     chosen = key == bindparam("identity")
-    return delete(rows.table).where(chosen, text(condition).bindparams(known, ours))
+    return delete(version_column.table).where(chosen, text(condition).bindparams(known, ours))
 
 
 def select_page(table: Table, limit: int = ROWS_PER_PAGE) -> Select[Any]:
-    """Build a SELECT for the next page of rows, those with a primary key above `after`."""
+    """Build a SELECT for the next `limit` rows whose primary key exceeds the parameter `after`."""
     (key,) = table.primary_key.columns
     return select(table).where(key > bindparam("after")).order_by(key).limit(limit)
 
@@ -182,16 +192,16 @@ def select_user_contacts(lock: bool) -> Select[Any]:
     return chosen.with_for_update() if lock else chosen
 
 
-def select_contacts_of_users(names: Iterable[str]) -> Select[Any]:
+def select_contacts_of_users(usernames: Iterable[str]) -> Select[Any]:
     """Build a SELECT for the `location` rows of the given usernames."""
     table = schema.location
-    return select(table).where(table.c.username.in_(sorted(names)))
+    return select(table).where(table.c.username.in_(sorted(usernames)))
 
 
-def select_contacts_by_id(numbers: Iterable[int]) -> Select[Any]:
+def select_contacts_by_id(contact_ids: Iterable[int]) -> Select[Any]:
     """Build a SELECT for the `location` rows with the given contact ids."""
     table = schema.location
-    return select(table).where(table.c.contact_id.in_(sorted(numbers)))
+    return select(table).where(table.c.contact_id.in_(sorted(contact_ids)))
 
 
 def select_any_opensips_contact() -> Select[Any]:

@@ -3,7 +3,8 @@ cimport cython
 from proxy.sip.grammar cimport Bytes, slice_bytes
 from proxy.streams.header_scan cimport cache_last_scan, message_size
 
-cdef int MAX_MESSAGE_BYTES, STUN_HEADER_BYTES, _MISSING, _UNREADABLE, _TOO_LARGE
+cdef int MAX_MESSAGE_BYTES, STUN_HEADER_BYTES, _CONTENT_LENGTH_MISSING, _CONTENT_LENGTH_INVALID
+cdef int _CONTENT_LENGTH_TOO_LARGE
 cdef bytes HEADERS_END
 
 
@@ -23,6 +24,6 @@ cdef class SipStreamFramer:
     @cython.locals(p=Bytes, end=int, found=list, i=int, size=int)
     cdef list _split_messages(self, bytes data)
     @cython.locals(p=Bytes, size=int)
-    cdef int _size_at(self, bytes data, int i, int end) except -1
+    cdef int _message_size_at(self, bytes data, int i, int end) except -1
     cdef int _set_error(self, str reason, int status) except -1
     cdef _buffer_partial(self, bytes data, int i, int end, int size)

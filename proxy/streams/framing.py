@@ -12,7 +12,13 @@ import cython
 
 from proxy.errors import BadMessage
 from proxy.limits.bounds import DATAGRAM_BYTES
-from proxy.streams.header_scan import MISSING, TOO_LARGE, UNREADABLE, cache_last_scan, message_size
+from proxy.streams.header_scan import (
+    CONTENT_LENGTH_INVALID,
+    CONTENT_LENGTH_MISSING,
+    CONTENT_LENGTH_TOO_LARGE,
+    cache_last_scan,
+    message_size,
+)
 
 if not cython.compiled:
     from proxy.sip.grammar import slice_bytes
@@ -20,9 +26,9 @@ if not cython.compiled:
 PING: Final = b"\r\n\r\n"  # the CRLF keepalive ping, returned like a message
 STUN_HEADER_BYTES = 20  # not included in the STUN length field
 MAX_MESSAGE_BYTES = DATAGRAM_BYTES
-_MISSING = MISSING
-_UNREADABLE = UNREADABLE
-_TOO_LARGE = TOO_LARGE
+_CONTENT_LENGTH_MISSING = CONTENT_LENGTH_MISSING
+_CONTENT_LENGTH_INVALID = CONTENT_LENGTH_INVALID
+_CONTENT_LENGTH_TOO_LARGE = CONTENT_LENGTH_TOO_LARGE
 HEADERS_END = b"\r\n\r\n"
 
 
@@ -90,7 +96,7 @@ class SipStreamFramer:
                     self.crlf_count = 0
                     found.append(PING)
                 continue
-            size = self._size_at(data, i, end)
+            size = self._message_size_at(data, i, end)
             if size == 0 or size > end - i:
                 self._buffer_partial(data, i, end, size)
                 return found
@@ -102,7 +108,7 @@ class SipStreamFramer:
             i += size
         return found
 
-    def _size_at(self, data: bytes, i: int, end: int) -> int:
+    def _message_size_at(self, data: bytes, i: int, end: int) -> int:
         """Return the size of the message at index `i`, or 0 if it is not known yet or invalid."""
         p = data
         if p[i] < 2:  # STUN; a SIP message never starts like this (RFC 5389 §6)
@@ -118,11 +124,11 @@ class SipStreamFramer:
                 if end - i > MAX_MESSAGE_BYTES
                 else 0
             )
-        if size == _MISSING:
+        if size == _CONTENT_LENGTH_MISSING:
             return self._set_error("Content-Length is missing", 400)
-        if size == _UNREADABLE:
+        if size == _CONTENT_LENGTH_INVALID:
             return self._set_error("Content-Length is unreadable", 400)
-        if size == _TOO_LARGE or size > MAX_MESSAGE_BYTES:
+        if size == _CONTENT_LENGTH_TOO_LARGE or size > MAX_MESSAGE_BYTES:
             return self._set_error("The message is too large", 513)
         return size
 

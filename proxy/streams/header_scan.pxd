@@ -13,11 +13,12 @@ from proxy.sip.grammar cimport (
 )
 from proxy.sip.scanner cimport hash_call_id_in_header
 
-cdef int _MAX_MESSAGE_BYTES, _MISSING, _UNREADABLE, _TOO_LARGE
+cdef int _MAX_MESSAGE_BYTES, _CONTENT_LENGTH_MISSING, _CONTENT_LENGTH_INVALID
+cdef int _CONTENT_LENGTH_TOO_LARGE
 cdef unsigned long long _BRANCH_PREFIX, _CALL_ID_PREFIX, _CONTENT_PREFIX, _LENGTH_SUFFIX
 cdef unsigned long long _CSEQ_PREFIX, _VIA_PREFIX
 cdef unsigned long long _FIVE_BYTE_MASK, _SIX_BYTE_MASK
-cdef bytes _NO_BODY
+cdef bytes _ZERO_CONTENT_LENGTH_LINE
 
 
 @cython.final
@@ -31,28 +32,28 @@ cdef class HeaderScan:
                    knows_call=bint)
     cdef int scan_message(self, bytes data, int start, int end) except? -1
     @cython.locals(p=Bytes, end=int, i=int)
-    cdef scan_transaction_id(self, bytes data, bint with_kind)
+    cdef scan_transaction_id(self, bytes data, bint with_method)
     cdef int reset(self, Bytes p, int start, int end) noexcept
     cdef bint _read_cseq_method(self, Bytes p, int i, int end) noexcept
     @cython.locals(at=int, stop=int)
     cdef int _find_branch(self, Bytes p, int i, int end) noexcept
 
 
-cdef HeaderScan _head
+cdef HeaderScan _last_scan
 
 cpdef int message_size(bytes data, int start, int end) except? -1
 cpdef cache_last_scan(bytes message, int start)
 cpdef HeaderScan scan_headers(bytes message)
-cpdef HeaderScan scan_branch_and_method(bytes message, bint with_kind)
+cpdef HeaderScan scan_branch_and_method(bytes message, bint with_method)
 @cython.locals(p=Bytes, end=int, at=int, i=int, first=int)
 cpdef bytes ensure_content_length(bytes message)
 @cython.locals(p=Bytes)
 cpdef bint is_response(bytes data) except *
 @cython.locals(at=int)
-cdef int _after_name(Bytes p, int i, int end, bytes name) noexcept
-cdef int _next_line(Bytes p, int i, int end) noexcept
+cdef int _skip_header_name(Bytes p, int i, int end, bytes name) noexcept
+cdef int _next_header_offset(Bytes p, int i, int end) noexcept
 @cython.locals(at=int, number="long long")
-cdef int _number_at(Bytes p, int i, int end) noexcept
+cdef int _parse_content_length(Bytes p, int i, int end) noexcept
 @cython.locals(comma=int, start=int)
-cdef int _branch_at(Bytes p, int i, int end) noexcept
-cdef int _method_kind(Bytes p, int i, int end) noexcept
+cdef int _find_branch_value(Bytes p, int i, int end) noexcept
+cdef int _classify_method(Bytes p, int i, int end) noexcept

@@ -25,13 +25,13 @@ if not cython.compiled:
     )
     from proxy.sip.scanner import hash_call_id_in_header
 
-MISSING: Final = -1  # error codes returned in place of a size
-UNREADABLE: Final = -2
-TOO_LARGE: Final = -3
+CONTENT_LENGTH_MISSING: Final = -1  # error codes returned in place of a size
+CONTENT_LENGTH_INVALID: Final = -2
+CONTENT_LENGTH_TOO_LARGE: Final = -3
 _MAX_MESSAGE_BYTES = DATAGRAM_BYTES
-_MISSING = MISSING
-_UNREADABLE = UNREADABLE
-_TOO_LARGE = TOO_LARGE
+_CONTENT_LENGTH_MISSING = CONTENT_LENGTH_MISSING
+_CONTENT_LENGTH_INVALID = CONTENT_LENGTH_INVALID
+_CONTENT_LENGTH_TOO_LARGE = CONTENT_LENGTH_TOO_LARGE
 # Common spellings of header names, with the space after the colon if it fits in the word.
 _BRANCH_PREFIX = int.from_bytes(b";branch=", "little")
 _CALL_ID_PREFIX = int.from_bytes(b"Call-ID:", "little")
@@ -39,7 +39,7 @@ _CONTENT_PREFIX = int.from_bytes(b"Content-", "little")
 _LENGTH_SUFFIX = int.from_bytes(b"-Length:", "little")
 _CSEQ_PREFIX = int.from_bytes(b"CSeq: ", "little")
 _VIA_PREFIX = int.from_bytes(b"Via: ", "little")
-_NO_BODY = b"Content-Length: 0\r\n\r\n"
+_ZERO_CONTENT_LENGTH_LINE = b"Content-Length: 0\r\n\r\n"
 _FIVE_BYTE_MASK = 0xFFFFFFFFFF  # mask for five bytes of a word
 _SIX_BYTE_MASK = 0xFFFFFFFFFFFF
 
@@ -59,13 +59,13 @@ class HeaderScan:
         self.call_id_hash = 0
 
     def scan_message(self, data: bytes, start: int, end: int) -> int:
-        """Scan the message at `start` and return its size, or 0 if its headers are incomplete.
+        """Scan the SIP message at `start` and return its size, or 0 if its headers are incomplete.
 
-        For an unusable Content-Length, return MISSING, UNREADABLE (not a number, or two different
-        values) or TOO_LARGE.
+        For an unusable Content-Length, return `CONTENT_LENGTH_MISSING`, `CONTENT_LENGTH_INVALID`
+        (not a number, or two different values) or `CONTENT_LENGTH_TOO_LARGE`.
         """
         p = data
-        length = _MISSING
+        length = _CONTENT_LENGTH_MISSING
         at = -1  # offset after the colon of a Content-Length
         knows_call = False
         self.data = b""
@@ -74,9 +74,11 @@ class HeaderScan:
         while i > 0 and i + 1 < end:
             # otherwise this line continues the previous one
             if at >= 0 and p[i] != 32 and p[i] != 9:
-                number = _number_at(p, at, i)
-                if number == _UNREADABLE or (length != _MISSING and length != number):
-                    length = _UNREADABLE
+                number = _parse_content_length(p, at, i)
+                if number == _CONTENT_LENGTH_INVALID or (
+                    length != _CONTENT_LENGTH_MISSING and length != number
+                ):
+                    length = _CONTENT_LENGTH_INVALID
                 else:
                     length = number
                 at = -1
@@ -89,7 +91,7 @@ class HeaderScan:
                     if word_at(p, i + 7) == _LENGTH_SUFFIX:
                         at = i + 15
                     elif p[i + 8] | 32 == ord("l"):
-                        at = _after_name(p, i, end, b"content-length")
+                        at = _skip_header_name(p, i, end, b"content-length")
                 elif i + 8 <= end and word_at(p, i) == _CALL_ID_PREFIX:
                     if not knows_call:
                         self.call_id_hash = hash_call_id_in_header(p, i + 8, end)
@@ -97,9 +99,9 @@ class HeaderScan:
                 elif self.method_kind == 0 and self._read_cseq_method(p, i, end):
                     pass
                 elif p[i + 1] | 32 == ord("o"):
-                    at = _after_name(p, i, end, b"content-length")
+                    at = _skip_header_name(p, i, end, b"content-length")
                 elif not knows_call and p[i + 1] | 32 == ord("a"):
-                    value = _after_name(p, i, end, b"call-id")
+                    value = _skip_header_name(p, i, end, b"call-id")
                     if value >= 0:
                         self.call_id_hash = hash_call_id_in_header(p, value, end)
                         knows_call = True
@@ -107,17 +109,20 @@ class HeaderScan:
                 if self.branch_start == 0:
                     self._find_branch(p, i, end)
             elif first == ord("l"):
-                at = _after_name(p, i, end, b"l")
+                at = _skip_header_name(p, i, end, b"l")
             elif first == ord("i") and not knows_call:
-                value = _after_name(p, i, end, b"i")
+                value = _skip_header_name(p, i, end, b"i")
                 if value >= 0:
                     self.call_id_hash = hash_call_id_in_header(p, value, end)
                     knows_call = True
             i = find_byte(p, i, end, 10) + 1
         return 0
 
-    def scan_transaction_id(self, data: bytes, with_kind: bool) -> None:
-        """Scan only the branch and, if `with_kind`, the method, to match responses to requests."""
+    def scan_transaction_id(self, data: bytes, with_method: bool) -> None:
+        """Find a message's top Via branch, which is needed to match responses to requests.
+
+        A response's CSeq method is also found if `with_method` is True.
+        """
         p = data
         end = len(data)
         self.reset(p, 0, end)
@@ -128,7 +133,7 @@ class HeaderScan:
                     self._find_branch(p, i, end)
             elif p[i] | 32 == ord("c"):
                 self._read_cseq_method(p, i, end)
-            if self.branch_start > 0 and (self.method_kind > 0 or not with_kind):
+            if self.branch_start > 0 and (self.method_kind > 0 or not with_method):
                 return
             i = find_byte(p, i, end, 10) + 1
 
@@ -137,7 +142,7 @@ class HeaderScan:
         self.branch_start = self.branch_end = 0
         self.call_id_hash = 0
         self.method_kind = (
-            0 if end - start > 3 and p[start + 3] == ord("/") else _method_kind(p, start, end)
+            0 if end - start > 3 and p[start + 3] == ord("/") else _classify_method(p, start, end)
         )
         return 0
 
@@ -146,10 +151,10 @@ class HeaderScan:
         if i + 8 <= end and word_at(p, i) & _SIX_BYTE_MASK == _CSEQ_PREFIX:
             i += 6
         else:
-            i = _after_name(p, i, end, b"cseq")
+            i = _skip_header_name(p, i, end, b"cseq")
             if i < 0:
                 return False
-        self.method_kind = _method_kind(p, i, _next_line(p, i, end))
+        self.method_kind = _classify_method(p, i, _next_header_offset(p, i, end))
         return True
 
     def _find_branch(self, p: bytes, i: int, end: int) -> int:
@@ -157,20 +162,20 @@ class HeaderScan:
         if i + 8 <= end and word_at(p, i) & _FIVE_BYTE_MASK == _VIA_PREFIX:
             at = i + 5
         else:
-            at = _after_name(p, i, end, b"via")
+            at = _skip_header_name(p, i, end, b"via")
             if at < 0:
-                at = _after_name(p, i, end, b"v")
+                at = _skip_header_name(p, i, end, b"v")
             if at < 0:
                 return 0
-        stop = _next_line(p, at, end)
-        at = _branch_at(p, at, stop)
+        stop = _next_header_offset(p, at, end)
+        at = _find_branch_value(p, at, stop)
         if at > 0:
             self.branch_start = at
             self.branch_end = span_param(p, at, stop, PARAM)
         return 0
 
 
-_head = HeaderScan()
+_last_scan = HeaderScan()
 
 
 def message_size(data: bytes, start: int, end: int) -> int:
@@ -178,7 +183,7 @@ def message_size(data: bytes, start: int, end: int) -> int:
 
     An unusable Content-Length gives one of the error codes of `HeaderScan.scan_message`.
     """
-    return _head.scan_message(data, start, end)
+    return _last_scan.scan_message(data, start, end)
 
 
 def cache_last_scan(message: bytes, start: int) -> None:
@@ -187,28 +192,28 @@ def cache_last_scan(message: bytes, start: int) -> None:
     Call this after `message_size`. `start` is the offset at which the message began in the scanned
     data.
     """
-    _head.data = message
-    if _head.branch_start > 0:
-        _head.branch_start -= start
-        _head.branch_end -= start
+    _last_scan.data = message
+    if _last_scan.branch_start > 0:
+        _last_scan.branch_start -= start
+        _last_scan.branch_end -= start
 
 
 def scan_headers(message: bytes) -> HeaderScan:
     """Return the header scan of a complete message; valid until the next scan."""
-    if _head.data is not message:
-        _head.scan_message(message, 0, len(message))
-    return _head
+    if _last_scan.data is not message:
+        _last_scan.scan_message(message, 0, len(message))
+    return _last_scan
 
 
-def scan_branch_and_method(message: bytes, with_kind: bool) -> HeaderScan:
+def scan_branch_and_method(message: bytes, with_method: bool) -> HeaderScan:
     """Find only the top Via branch and the method of a message, for transaction matching.
 
-    The method of a response is in its CSeq header and is read only if `with_kind` is True. The
+    The method of a response is in its CSeq header and is read only if `with_method` is True. The
     returned object is reused, so it is valid only until the next scan.
     """
-    _head.data = b""
-    _head.scan_transaction_id(message, with_kind)
-    return _head
+    _last_scan.data = b""
+    _last_scan.scan_transaction_id(message, with_method)
+    return _last_scan
 
 
 def ensure_content_length(message: bytes) -> bytes:
@@ -219,7 +224,7 @@ def ensure_content_length(message: bytes) -> bytes:
     """
     p = message
     end = len(message)
-    at = end - len(_NO_BODY)
+    at = end - len(_ZERO_CONTENT_LENGTH_LINE)
     if at > 0 and word_at(p, at) == _CONTENT_PREFIX and word_at(p, at + 7) == _LENGTH_SUFFIX:
         return message
     i = find_byte(p, 0, end, 10) + 1
@@ -228,9 +233,9 @@ def ensure_content_length(message: bytes) -> bytes:
         if p[i] == ord("\r"):
             line = b"Content-Length: %d\r\n" % (end - i - 2)
             return message[:i] + line + message[i:]
-        if first == ord("c") and _after_name(p, i, end, b"content-length") >= 0:
+        if first == ord("c") and _skip_header_name(p, i, end, b"content-length") >= 0:
             return message
-        if first == ord("l") and _after_name(p, i, end, b"l") >= 0:
+        if first == ord("l") and _skip_header_name(p, i, end, b"l") >= 0:
             return message
         i = find_byte(p, i, end, 10) + 1
     return message
@@ -242,7 +247,7 @@ def is_response(data: bytes) -> bool:
     return len(data) > 3 and p[3] == ord("/")
 
 
-def _after_name(p: bytes, i: int, end: int, name: bytes) -> int:
+def _skip_header_name(p: bytes, i: int, end: int, name: bytes) -> int:
     """Return the index after the colon if the line at `i` has this header name, else -1."""
     at = i + len(name)
     if at >= end or (p[at] != ord(":") and p[at] > 32) or not equals_ignore_case(p, i, at, name):
@@ -252,7 +257,7 @@ def _after_name(p: bytes, i: int, end: int, name: bytes) -> int:
     return at + 1 if at < end and p[at] == ord(":") else -1
 
 
-def _next_line(p: bytes, i: int, end: int) -> int:
+def _next_header_offset(p: bytes, i: int, end: int) -> int:
     """Return the offset of the next header, skipping continuation lines."""
     while True:
         i = find_byte(p, i, end, 10) + 1
@@ -262,20 +267,20 @@ def _next_line(p: bytes, i: int, end: int) -> int:
             return i
 
 
-def _number_at(p: bytes, i: int, end: int) -> int:
+def _parse_content_length(p: bytes, i: int, end: int) -> int:
     i = skip_lws(p, i, end)
     at = i
     while at < end and 48 <= p[at] <= 57:
         at += 1
     if at == i or skip_lws(p, at, end) != end:
-        return _UNREADABLE
+        return _CONTENT_LENGTH_INVALID
     while i < at - 1 and p[i] == 48:
         i += 1
     number = scan_number(p, i, at, _MAX_MESSAGE_BYTES)
-    return number if number >= 0 else _TOO_LARGE
+    return number if number >= 0 else _CONTENT_LENGTH_TOO_LARGE
 
 
-def _branch_at(p: bytes, i: int, end: int) -> int:
+def _find_branch_value(p: bytes, i: int, end: int) -> int:
     """Return the offset of the branch of the first Via value in p[i:end], or 0 if none."""
     comma = find_byte(p, i, end, ord(","))
     if comma >= 0:
@@ -295,7 +300,7 @@ def _branch_at(p: bytes, i: int, end: int) -> int:
     return 0
 
 
-def _method_kind(p: bytes, i: int, end: int) -> int:
+def _classify_method(p: bytes, i: int, end: int) -> int:
     """Classify the method in p[i:end]: ord("A") for ACK, ord("C") for CANCEL, else 1."""
     while i < end and not (65 <= p[i] <= 90):
         i += 1

@@ -14,7 +14,7 @@ V2_SIGNATURE: Final = b"\r\n\r\n\0\r\nQUIT\n"
 _V1_PREFIX: Final = b"PROXY "
 _MAX_V1_BYTES: Final = 107  # v1, including CRLF
 _MAX_V2_BYTES: Final = 4_096  # v2, including all extensions
-_HEAD: Final = struct.Struct("!12sBBH")
+_V2_HEADER_STRUCT: Final = struct.Struct("!12sBBH")
 
 
 class ProxyHeaderError(Exception):
@@ -51,17 +51,17 @@ def _parse_v1(data: bytes) -> tuple[int, Address | None] | None:
 
 
 def _parse_v2(data: bytes) -> tuple[int, Address | None] | None:
-    if len(data) < _HEAD.size:
+    if len(data) < _V2_HEADER_STRUCT.size:
         return None
-    _, command, family, length = _HEAD.unpack_from(data)
-    size = _HEAD.size + length
+    _, command, family, length = _V2_HEADER_STRUCT.unpack_from(data)
+    size = _V2_HEADER_STRUCT.size + length
     if command >> 4 != 2 or command & 15 > 1 or size > _MAX_V2_BYTES:
         raise ProxyHeaderError("malformed PROXY header")
     if len(data) < size:
         return None
     if command & 15 == 0:  # LOCAL
         return size, None
-    body = data[_HEAD.size : size]
+    body = data[_V2_HEADER_STRUCT.size : size]
     if family == 0x11 and length >= 12:
         return size, address_from_sockaddr(struct.pack("=H", 2) + body[8:10] + body[:4] + bytes(8))
     if family == 0x21 and length >= 36:

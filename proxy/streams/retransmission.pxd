@@ -5,8 +5,8 @@ from proxy.streams.header_scan cimport HeaderScan
 from proxy.transaction.timers cimport TimerQueue, TimerOwner, Timers
 
 cdef double FIRST_INTERVAL_S, MAX_INTERVAL_S, _GIVE_UP_AFTER_S
-cdef int CANCEL_KIND, HASH_BUCKETS, MAX_POOLED
-cdef unsigned long long _MASK, _HASH_MULTIPLIER, _64_BITS, _SECRET
+cdef int CANCEL_METHOD_KIND, HASH_BUCKETS, MAX_POOLED_REQUESTS
+cdef unsigned long long _BUCKET_INDEX_MASK, _HASH_MULTIPLIER, _MASK64, _BRANCH_HASH_SEED
 
 
 @cython.final
@@ -21,8 +21,9 @@ cdef class PendingStreamRequest(TimerOwner):
     cdef PendingStreamRequest next_in_bucket
     cdef double interval
     cdef double waited_s
-    cdef init_request(self, StreamRetransmitter repetition, object way, HeaderScan head, bytes data,
-               unsigned long long mark)
+    cdef init_request(self, StreamRetransmitter retransmitter, object connection,
+        HeaderScan header_scan, bytes data,
+               unsigned long long branch_hash)
 
 
 @cython.final
@@ -38,22 +39,22 @@ cdef class StreamRetransmitter:
     cdef readonly Py_ssize_t cancel_count
     cdef readonly Py_ssize_t pending_bytes
     cdef readonly unsigned long long retransmission_count
-    @cython.locals(mark="unsigned long long", held=PendingStreamRequest)
-    cpdef track_request(self, object way, HeaderScan head, bytes data, double now)
-    @cython.locals(held=PendingStreamRequest)
-    cpdef on_response(self, object way, HeaderScan head, bytes data)
-    @cython.locals(size=int, held=PendingStreamRequest)
+    @cython.locals(branch_hash="unsigned long long", request=PendingStreamRequest)
+    cpdef track_request(self, object connection, HeaderScan header_scan, bytes data, double now)
+    @cython.locals(request=PendingStreamRequest)
+    cpdef on_response(self, object connection, HeaderScan header_scan, bytes data)
+    @cython.locals(size=int, request=PendingStreamRequest)
     cdef PendingStreamRequest _find_request(
-        self, HeaderScan head, bytes data, unsigned long long mark
+        self, HeaderScan header_scan, bytes data, unsigned long long branch_hash
     )
     @cython.locals(at=Py_ssize_t, other=PendingStreamRequest)
-    cdef stop_tracking_request(self, PendingStreamRequest held)
-    cdef retransmit(self, PendingStreamRequest held, double now)
-    @cython.locals(held=PendingStreamRequest)
-    cpdef bint has_pending_request(self, object way) except *
-    @cython.locals(found=list, held=PendingStreamRequest, beside=PendingStreamRequest)
-    cpdef list drop_connection(self, object way)
+    cdef stop_tracking_request(self, PendingStreamRequest request)
+    cdef retransmit(self, PendingStreamRequest request, double now)
+    @cython.locals(request=PendingStreamRequest)
+    cpdef bint has_pending_request(self, object connection) except *
+    @cython.locals(found=list, request=PendingStreamRequest, next_request=PendingStreamRequest)
+    cpdef list drop_connection(self, object connection)
 
 
-@cython.locals(mark="unsigned long long")
+@cython.locals(branch_hash="unsigned long long")
 cdef unsigned long long _hash_branch(Bytes p, int start, int end) noexcept

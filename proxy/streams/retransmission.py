@@ -21,15 +21,15 @@ if not cython.compiled:
 FIRST_INTERVAL_S: Final = 0.5
 MAX_INTERVAL_S: Final = 4.0
 GIVE_UP_AFTER_S: Final = 32.0  # 64*T1: the sender has timed out by then
-CANCEL_KIND: Final = ord("C")  # the `HeaderScan.method_kind` of a CANCEL
+CANCEL_METHOD_KIND: Final = ord("C")  # the `HeaderScan.method_kind` of a CANCEL
 HASH_BUCKETS: Final = 4_096
-MAX_POOLED: Final = 65_536  # maximum size of the pool of reusable objects
+MAX_POOLED_REQUESTS: Final = 65_536  # maximum size of the pool of reusable objects
 _GIVE_UP_AFTER_S = GIVE_UP_AFTER_S
-_MASK = HASH_BUCKETS - 1
+_BUCKET_INDEX_MASK = HASH_BUCKETS - 1
 _HASH_MULTIPLIER = 0x9E3779B97F4A7C15
-_64_BITS = 0xFFFFFFFFFFFFFFFF
+_MASK64 = 0xFFFFFFFFFFFFFFFF
 # Differs per process, so a sender cannot choose branches that collide in the hash table.
-_SECRET = hash(b"branches") & _64_BITS
+_BRANCH_HASH_SEED = hash(b"branches") & _MASK64
 
 
 @cython.no_gc
@@ -44,17 +44,22 @@ class PendingStreamRequest(TimerOwner):
     next_in_bucket: PendingStreamRequest | None
 
     def init_request(
-        self, repetition: StreamRetransmitter, way: Any, head: HeaderScan, data: bytes, mark: int
+        self,
+        retransmitter: StreamRetransmitter,
+        connection: Any,
+        header_scan: HeaderScan,
+        data: bytes,
+        branch_hash: int,
     ) -> None:
         """Initialise the object for a request; cheaper than passing arguments to `__init__`."""
-        self.retransmitter = repetition
-        self.connection = way
+        self.retransmitter = retransmitter
+        self.connection = connection
         self.data = data
-        self.branch_start = head.branch_start
-        self.branch_size = head.branch_end - head.branch_start
-        self.method_kind = head.method_kind
-        self.branch_hash = mark
-        self.interval = repetition.first_s
+        self.branch_start = header_scan.branch_start
+        self.branch_size = header_scan.branch_end - header_scan.branch_start
+        self.method_kind = header_scan.method_kind
+        self.branch_hash = branch_hash
+        self.interval = retransmitter.first_s
         self.waited_s = 0.0
 
     def on_timer(self, timer: int, now: float) -> None:
@@ -91,125 +96,133 @@ class StreamRetransmitter:
         self.pending_bytes = 0
         self.retransmission_count = 0
 
-    def track_request(self, way: Any, head: HeaderScan, data: bytes, now: float) -> None:
+    def track_request(
+        self, connection: Any, header_scan: HeaderScan, data: bytes, now: float
+    ) -> None:
         """Keep a request from a stream connection so that it can be passed to a worker again.
 
         It is not stored if it is already being tracked or the memory limit has been reached.
         """
-        mark = _hash_branch(data, head.branch_start, head.branch_end)
-        held = self._find_request(head, data, mark)
-        if held is not None:
-            if held.connection is way:
+        branch_hash = _hash_branch(data, header_scan.branch_start, header_scan.branch_end)
+        request = self._find_request(header_scan, data, branch_hash)
+        if request is not None:
+            if request.connection is connection:
                 return
-            self.stop_tracking_request(held)  # the sender has resent it on another connection
+            self.stop_tracking_request(request)  # the sender has resent it on another connection
         if self.pending_bytes + len(data) > self.max_bytes:
             return
-        held = self.pool.pop() if self.pool else PendingStreamRequest.__new__(PendingStreamRequest)
-        held.init_request(self, way, head, data, mark)
-        held.next_in_bucket = self.buckets[mark & _MASK]
-        self.buckets[mark & _MASK] = held
-        self.count += 1
-        self.cancel_count += head.method_kind == CANCEL_KIND
-        self.pending_bytes += len(data)
-        self.first_timer_queue.start(now + self.first_s, held, 0)
-
-    def on_response(self, way: Any, head: HeaderScan, data: bytes) -> None:
-        """Stop retransmitting the request that this response matches."""
-        held = self._find_request(
-            head, data, _hash_branch(data, head.branch_start, head.branch_end)
+        request = (
+            self.pool.pop() if self.pool else PendingStreamRequest.__new__(PendingStreamRequest)
         )
-        if held is not None and held.connection is way:
-            self.stop_tracking_request(held)
+        request.init_request(self, connection, header_scan, data, branch_hash)
+        request.next_in_bucket = self.buckets[branch_hash & _BUCKET_INDEX_MASK]
+        self.buckets[branch_hash & _BUCKET_INDEX_MASK] = request
+        self.count += 1
+        self.cancel_count += header_scan.method_kind == CANCEL_METHOD_KIND
+        self.pending_bytes += len(data)
+        self.first_timer_queue.start(now + self.first_s, request, 0)
+
+    def on_response(self, connection: Any, header_scan: HeaderScan, data: bytes) -> None:
+        """Stop retransmitting the request that this response matches."""
+        request = self._find_request(
+            header_scan, data, _hash_branch(data, header_scan.branch_start, header_scan.branch_end)
+        )
+        if request is not None and request.connection is connection:
+            self.stop_tracking_request(request)
 
     def _find_request(
-        self, head: HeaderScan, data: bytes, mark: int
+        self, header_scan: HeaderScan, data: bytes, branch_hash: int
     ) -> PendingStreamRequest | None:
         """Return the pending request with the same Via branch and type of method, or None.
 
         The method must be compared because a CANCEL has the same branch as its INVITE.
         """
-        size = head.branch_end - head.branch_start
-        held = self.buckets[mark & _MASK]
-        while held is not None:
+        size = header_scan.branch_end - header_scan.branch_start
+        request = self.buckets[branch_hash & _BUCKET_INDEX_MASK]
+        while request is not None:
             if (
-                held.branch_hash == mark
-                and held.branch_size == size
-                and (held.method_kind == head.method_kind or head.method_kind == 0)
-                and ranges_equal(held.data, held.branch_start, data, head.branch_start, size)
+                request.branch_hash == branch_hash
+                and request.branch_size == size
+                and (request.method_kind == header_scan.method_kind or header_scan.method_kind == 0)
+                and ranges_equal(
+                    request.data, request.branch_start, data, header_scan.branch_start, size
+                )
             ):
-                return held
-            held = held.next_in_bucket
+                return request
+            request = request.next_in_bucket
         return None
 
-    def stop_tracking_request(self, held: PendingStreamRequest) -> None:
+    def stop_tracking_request(self, request: PendingStreamRequest) -> None:
         """Remove a request that has had a response or has been abandoned."""
-        at = held.branch_hash & _MASK
+        at = request.branch_hash & _BUCKET_INDEX_MASK
         other = self.buckets[at]
-        if other is held:
-            self.buckets[at] = held.next_in_bucket
+        if other is request:
+            self.buckets[at] = request.next_in_bucket
         else:
-            while other is not None and other.next_in_bucket is not held:
+            while other is not None and other.next_in_bucket is not request:
                 other = other.next_in_bucket
             if other is not None:
-                other.next_in_bucket = held.next_in_bucket
+                other.next_in_bucket = request.next_in_bucket
         self.count -= 1
-        self.cancel_count -= held.method_kind == CANCEL_KIND
-        self.pending_bytes -= len(held.data)
-        held.data = b""
-        held.connection = held.next_in_bucket = None
+        self.cancel_count -= request.method_kind == CANCEL_METHOD_KIND
+        self.pending_bytes -= len(request.data)
+        request.data = b""
+        request.connection = request.next_in_bucket = None
 
-    def retransmit(self, held: PendingStreamRequest, now: float) -> None:
+    def retransmit(self, request: PendingStreamRequest, now: float) -> None:
         """Pass a request to a worker again when its retransmission timer fires.
 
         If the request has had a response, has timed out or has lost its connection, its object is
         returned to the pool instead.
         """
-        if held.data:
-            held.waited_s += held.interval
-            if held.waited_s < _GIVE_UP_AFTER_S and self.resend(held.connection, held.data):
+        if request.data:
+            request.waited_s += request.interval
+            if request.waited_s < _GIVE_UP_AFTER_S and self.resend(
+                request.connection, request.data
+            ):
                 self.retransmission_count += 1
-                held.interval = min(2 * held.interval, MAX_INTERVAL_S)
-                self.timers.start(now, held.interval, held, 0)
+                request.interval = min(2 * request.interval, MAX_INTERVAL_S)
+                self.timers.start(now, request.interval, request, 0)
                 return
-            self.stop_tracking_request(held)
-        if len(self.pool) < MAX_POOLED:
-            self.pool.append(held)
+            self.stop_tracking_request(request)
+        if len(self.pool) < MAX_POOLED_REQUESTS:
+            self.pool.append(request)
 
-    def has_pending_request(self, way: Any) -> bool:
+    def has_pending_request(self, connection: Any) -> bool:
         """Return True if a request from this connection awaits a response."""
         if self.count == 0:
             return False
-        for held in self.buckets:
-            while held is not None:
-                if held.connection is way:
+        for request in self.buckets:
+            while request is not None:
+                if request.connection is connection:
                     return True
-                held = held.next_in_bucket
+                request = request.next_in_bucket
         return False
 
-    def drop_connection(self, way: Any) -> list[bytes]:
+    def drop_connection(self, connection: Any) -> list[bytes]:
         """Remove and return the pending requests of a closing connection, unordered."""
         found: list[bytes] = []
         if self.count == 0:
             return found
-        for held in self.buckets:
-            while held is not None:
-                beside = held.next_in_bucket
-                if held.connection is way:
-                    found.append(held.data)
-                    self.stop_tracking_request(held)
-                held = beside
+        for request in self.buckets:
+            while request is not None:
+                next_request = request.next_in_bucket
+                if request.connection is connection:
+                    found.append(request.data)
+                    self.stop_tracking_request(request)
+                request = next_request
         return found
 
 
 def _hash_branch(p: bytes, start: int, end: int) -> int:
     """Return a per-process keyed hash of the branch in p[start:end]."""
-    mark = _SECRET ^ (end - start)
+    branch_hash = _BRANCH_HASH_SEED ^ (end - start)
     while start + 8 <= end:
-        mark = ((mark ^ word_at(p, start)) * _HASH_MULTIPLIER) & _64_BITS
-        mark ^= mark >> 32
+        branch_hash = ((branch_hash ^ word_at(p, start)) * _HASH_MULTIPLIER) & _MASK64
+        branch_hash ^= branch_hash >> 32
         start += 8
     while start < end:
-        mark = ((mark ^ p[start]) * _HASH_MULTIPLIER) & _64_BITS
-        mark ^= mark >> 32
+        branch_hash = ((branch_hash ^ p[start]) * _HASH_MULTIPLIER) & _MASK64
+        branch_hash ^= branch_hash >> 32
         start += 1
-    return mark
+    return branch_hash

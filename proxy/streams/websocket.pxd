@@ -2,10 +2,10 @@ cimport cython
 
 from proxy.sip.grammar cimport Bytes
 
-cdef int _FIN, _MASKED, _CONTROL, MAX_MESSAGE_BYTES
+cdef int _FIN_BIT, _MASKED_BIT, _CONTROL_OPCODE_BIT, MAX_MESSAGE_BYTES
 
 
-cpdef bytes build_frame(int code, bytes payload)
+cpdef bytes build_frame(int opcode, bytes payload)
 @cython.locals(made=bytearray, room="unsigned char *", key=Bytes, i=Py_ssize_t)
 cpdef bytes _unmask_payload(bytes payload, bytes mask)
 
@@ -22,7 +22,7 @@ cdef class WebSocketFrameReader:
     cpdef list feed(self, bytes data)
     @cython.locals(p=Bytes, left=Py_ssize_t, size=Py_ssize_t, head=Py_ssize_t, payload=bytes)
     cdef Py_ssize_t _parse_frame(
-        self, bytes data, Py_ssize_t i, Py_ssize_t end, list found
+        self, bytes data, Py_ssize_t i, Py_ssize_t end, list results
     ) except -1
-    cdef _on_frame(self, int code, bint last, bytes payload, list found)
-    cdef int _fail(self, int why) except -1
+    cdef _on_frame(self, int opcode, bint is_final, bytes payload, list results)
+    cdef int _fail(self, int close_code) except -1

@@ -15,9 +15,9 @@ BINARY: Final = 2
 CLOSE: Final = 8
 PING: Final = 9
 PONG: Final = 10
-_FIN = 128
-_MASKED = 128
-_CONTROL = 8  # opcode bit of control frames, which may interrupt a message
+_FIN_BIT = 128
+_MASKED_BIT = 128
+_CONTROL_OPCODE_BIT = 8  # opcode bit of control frames, which may interrupt a message
 MAX_MESSAGE_BYTES = DATAGRAM_BYTES
 NORMAL_CLOSURE: Final = 1000  # close codes (RFC 6455 §7.4.1)
 GOING_AWAY: Final = 1001
@@ -25,14 +25,14 @@ PROTOCOL_ERROR: Final = 1002
 TOO_BIG: Final = 1009
 
 
-def build_frame(code: int, payload: bytes) -> bytes:
+def build_frame(opcode: int, payload: bytes) -> bytes:
     """Build a single unmasked server frame with this opcode and payload."""
     size = len(payload)
     if size < 126:
-        return bytes((_FIN | code, size)) + payload
+        return bytes((_FIN_BIT | opcode, size)) + payload
     if size < 65536:
-        return bytes((_FIN | code, 126, size >> 8, size & 255)) + payload
-    return bytes((_FIN | code, 127)) + size.to_bytes(8, "big") + payload
+        return bytes((_FIN_BIT | opcode, 126, size >> 8, size & 255)) + payload
+    return bytes((_FIN_BIT | opcode, 127)) + size.to_bytes(8, "big") + payload
 
 
 def choose_frame_opcode(message: bytes) -> int:
@@ -89,7 +89,7 @@ class WebSocketFrameReader:
             i += used
         return found
 
-    def _parse_frame(self, data: bytes, i: int, end: int, found: list[tuple[int, bytes]]) -> int:
+    def _parse_frame(self, data: bytes, i: int, end: int, results: list[tuple[int, bytes]]) -> int:
         """Parse the frame at index `i` and return its size, or 0 if it is incomplete or invalid."""
         p = data
         left = end - i
@@ -103,7 +103,7 @@ class WebSocketFrameReader:
         elif size == 127:
             head = 14
         # Reserved bits need an extension, and none was negotiated (§5.2). Clients must mask (§5.1).
-        if p[i] & 0x70 or not p[i + 1] & _MASKED:
+        if p[i] & 0x70 or not p[i + 1] & _MASKED_BIT:
             return self._fail(PROTOCOL_ERROR)
         if left < head:
             self.needed_bytes = head
@@ -120,45 +120,45 @@ class WebSocketFrameReader:
             self.needed_bytes = head + size
             return 0
         payload = _unmask_payload(data[i + head : i + head + size], data[i + head - 4 : i + head])
-        self._on_frame(p[i] & 15, p[i] & _FIN != 0, payload, found)
+        self._on_frame(p[i] & 15, p[i] & _FIN_BIT != 0, payload, results)
         return head + size
 
     def _on_frame(
-        self, code: int, last: bool, payload: bytes, found: list[tuple[int, bytes]]
+        self, opcode: int, is_final: bool, payload: bytes, results: list[tuple[int, bytes]]
     ) -> None:
-        """Process a control frame or a message fragment, adding complete results to `found`."""
-        if code & _CONTROL:
+        """Process a control frame or a message fragment, adding complete results to `results`."""
+        if opcode & _CONTROL_OPCODE_BIT:
             if (
-                not last
+                not is_final
                 or len(payload) > 125
-                or code > PONG
-                or ((code == CLOSE) and len(payload) == 1)
+                or opcode > PONG
+                or ((opcode == CLOSE) and len(payload) == 1)
             ):
                 self._fail(PROTOCOL_ERROR)
                 return
-            if code == CLOSE:
+            if opcode == CLOSE:
                 self._fail(NORMAL_CLOSURE)
-            found.append((code, payload))
+            results.append((opcode, payload))
             return
-        if code > BINARY or (code == 0) != (self.opcode != 0):
+        if opcode > BINARY or (opcode == 0) != (self.opcode != 0):
             self._fail(PROTOCOL_ERROR)
             return
-        if last and code:
-            found.append((code, payload))
+        if is_final and opcode:
+            results.append((opcode, payload))
             return
-        self.opcode = self.opcode or code
+        self.opcode = self.opcode or opcode
         self.fragments.append(payload)
         self.size += len(payload)
         if self.size > MAX_MESSAGE_BYTES or len(self.fragments) > MAX_MESSAGE_BYTES:
             self._fail(TOO_BIG)
-        elif last:
-            found.append((self.opcode, b"".join(self.fragments)))
+        elif is_final:
+            results.append((self.opcode, b"".join(self.fragments)))
             self.opcode = self.size = 0
             self.fragments = []
 
-    def _fail(self, why: int) -> int:
+    def _fail(self, close_code: int) -> int:
         """Stop reading and record the close code to send; return 0."""
-        self.close_code = why
+        self.close_code = close_code
         return 0
 
     @property

@@ -36,16 +36,16 @@ def dialog_info_document(watched: bytes, version: int, dialog: str) -> bytes:
     return DIALOG_INFO_TEMPLATE.format(version, xml_attribute(watched), dialog).encode()
 
 
-def dialog_element(part: CallRole | None, user: bytes, shows_callers: bool = False) -> str:
-    """Return the `<dialog>` element for a user's call, or a terminated one if `part` is None.
+def dialog_element(call_role: CallRole | None, user: bytes, shows_callers: bool = False) -> str:
+    """Return the `<dialog>` element for a user's call, or a terminated one if `call_role` is None.
 
     A caller's dialog has no remote tag, so that the answer does not change the document. The remote
     party and the identifiers needed for call pickup are included only with `shows_callers`.
     """
-    if part is None:
+    if call_role is None:
         return IDLE_DIALOG
-    call, leg = part
-    state = "early" if part.is_ringing else "confirmed"
+    call, leg = call_role
+    state = "early" if call_role.is_ringing else "confirmed"
     if not shows_callers:
         direction = "initiator" if leg is None else "recipient"
         return (

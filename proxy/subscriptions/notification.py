@@ -36,14 +36,14 @@ class Notification(NamedTuple):
 
     def encode(self) -> bytes:
         """Serialize the notification for a worker's inbox."""
-        told = (
+        fields = (
             self.aor,
             encode([self.watcher]),
             b"%d" % self.cseq,
             b"%d" % self.expires_s,
             self.body,
         )
-        return encode_pairs([(b"", each) for each in told])
+        return encode_pairs([(b"", each) for each in fields])
 
     @classmethod
     def decode(cls, data: bytes) -> Notification:
@@ -51,31 +51,34 @@ class Notification(NamedTuple):
         aor, watcher, number, left, body = [value for _, value in decode_pairs(data)]
         return cls(aor, decode(watcher)[0], int(number), int(left), body)
 
-    def routing(self, reached: bytes) -> DialogRouting:
-        """Return the routing to the watcher; `reached` is its real address if behind a NAT."""
+    def routing(self, real_address: bytes) -> DialogRouting:
+        """Return the routing to the watcher; `real_address` is its real address if behind a NAT."""
         watcher = self.watcher
-        side = Leg(contact=watcher.contact, route_set=watcher.path, socket=watcher.socket)
-        side.real_address = reached
-        return routing_to_party(side)
+        party = Leg(contact=watcher.contact, route_set=watcher.path, socket=watcher.socket)
+        party.real_address = real_address
+        return routing_to_party(party)
 
-    def build_request(self, way: DialogRouting, method: str, via: bytes, here: bytes) -> bytes:
+    def build_request(
+        self, routing: DialogRouting, method: str, via: bytes, local_address: bytes
+    ) -> bytes:
         """Build the NOTIFY request as a datagram."""
-        watcher, told = self.watcher, defaultdict(bytes, self.watcher.extensions)
+        watcher, fields = self.watcher, defaultdict(bytes, self.watcher.extensions)
         state = (
             b"active;expires=%d" % self.expires_s
             if self.expires_s
             else b"terminated;reason=timeout"
         )
         lines = (
-            b"%b %b SIP/2.0\r\n" % (method.encode(), way.request_uri),
+            b"%b %b SIP/2.0\r\n" % (method.encode(), routing.request_uri),
             via,
             b"Max-Forwards: %d\r\n" % MAX_FORWARDS,
-            b"Route: " + b", ".join(way.routes) + b"\r\n" if way.routes else b"",
-            b"From: <%b>;tag=%b\r\n" % (told[WATCHED_URI_FIELD], told[LOCAL_TAG_FIELD]),
-            b"To: <%b>;tag=%b\r\n" % (told[WATCHER_URI_FIELD], watcher.instance.partition(b" ")[2]),
+            b"Route: " + b", ".join(routing.routes) + b"\r\n" if routing.routes else b"",
+            b"From: <%b>;tag=%b\r\n" % (fields[WATCHED_URI_FIELD], fields[LOCAL_TAG_FIELD]),
+            b"To: <%b>;tag=%b\r\n"
+            % (fields[WATCHER_URI_FIELD], watcher.instance.partition(b" ")[2]),
             b"Call-ID: %b\r\nCSeq: %d NOTIFY\r\n" % (watcher.call_id, self.cseq),
-            b"Contact: <sip:%b@%b>\r\n" % (self.aor.partition(b"@")[0], here),
-            b"Event: %b\r\nSubscription-State: %b\r\n" % (told[EVENT_FIELD], state),
+            b"Contact: <sip:%b@%b>\r\n" % (self.aor.partition(b"@")[0], local_address),
+            b"Event: %b\r\nSubscription-State: %b\r\n" % (fields[EVENT_FIELD], state),
             b"Content-Type: %b\r\nContent-Length: %d\r\n\r\n"
             % (CONTENT_TYPES[subscription_event_package(watcher)], len(self.body)),
             self.body,

@@ -39,10 +39,10 @@ MIN_NOTIFY_INTERVAL_S: Final = 1.0  # minimum interval between NOTIFYs to one wa
 FULL_CHECK_INTERVAL_S: Final = 60.0  # every watched user is checked at least this often
 USERS_PER_TICK: Final = 2_000  # users checked per tick
 # a NOTIFY may wait 32 s for its predecessor, then be retransmitted for 32 s
-DELIVERY_WINDOW_S: Final = 64.0
+MAX_NOTIFY_DELIVERY_S: Final = 64.0
 RETRY_DELAY_S: Final = 0.1  # retry delay when a worker's inbox is full
 FLOW_CHECK_INTERVAL_S: Final = 2.0  # interval between checks for lost connections
-PROBES_PER_TICK: Final = 200  # calls probed per tick
+CALL_PROBES_PER_TICK: Final = 200  # calls probed per tick
 
 
 class NotifiedState(NamedTuple):
@@ -53,13 +53,13 @@ class NotifiedState(NamedTuple):
     is_terminated: bool
     state: str | None  # the state sent; None if delivery is in doubt
 
-    def is_up_to_date(self, wanted: NotifiedState) -> bool:
-        """Return True if this state, already sent to a watcher, makes a NOTIFY for `wanted`
+    def is_up_to_date(self, current: NotifiedState) -> bool:
+        """Return True if this state, already sent to a watcher, makes a NOTIFY for `current`
         unnecessary.
 
         Once the subscription is terminated, the call or presence state is not compared.
         """
-        return self[1:3] == wanted[1:3] and (self.is_terminated or self.state == wanted.state)
+        return self[1:3] == current[1:3] and (self.is_terminated or self.state == current.state)
 
 
 class WatchedUser:
@@ -73,12 +73,12 @@ class WatchedUser:
 
 
 class Notifier:
-    """Decides which NOTIFYs to send for the watched users of one node.
+    """Scheduler that decides which BLF and presence NOTIFYs this node sends.
 
     Args:
-        acts: Returns True if this node is responsible for a watcher (R13).
+        is_responsible: Returns True if this node is responsible for a watcher (R13).
         send: Passes a NOTIFY to a worker.
-        ask: Asks a worker to check whether a call is still up.
+        probe_call: Asks a worker to check whether a call is still up.
         horizon: Returns the expiry cutoffs for subscription records.
         shows_callers: Whether BLF notifications include the remote party.
         is_connected: Returns False if a contact depends on a connection that has closed.
@@ -100,19 +100,19 @@ class Notifier:
         self._is_responsible = is_responsible
         self._send = send
         self._probe_call = probe_call
-        self._horizon = horizon
+        self._get_expiry_cutoffs = horizon
         self._shows_callers = shows_callers
         self._is_connected = is_connected
         # For users with presence watchers and a phone on a connection: the contacts, and whether
         # any was connected at the last check. A lost connection changes no table.
-        self._connections: dict[bytes, tuple[list[Target], bool]] = {}
+        self._connected_phones_by_aor: dict[bytes, tuple[list[Target], bool]] = {}
         self._flow_check_at = 0.0
-        self._watched: dict[bytes, WatchedUser] = {}
-        self._users: dict[bytes, bytes] = {}  # AoR by phone ID
+        self._watched_users: dict[bytes, WatchedUser] = {}
+        self._aor_by_phone_id: dict[bytes, bytes] = {}  # AoR by phone ID
         # number of subscriptions per watcher
         self._subscription_counts: Counter[bytes | None] = Counter()
-        self._due: list[tuple[float, bytes]] = []
-        self._due_at: dict[bytes, float] = {}
+        self._check_queue: list[tuple[float, bytes]] = []
+        self._next_check_by_aor: dict[bytes, float] = {}
         self._calls_to_probe: list[bytes] = []  # calls that may have ended
 
     def on_user_scanned(self, aor: bytes, now: float, wall: int) -> None:
@@ -122,59 +122,64 @@ class Notifier:
         spread over `FULL_CHECK_INTERVAL_S`.
         """
         is_new = any(
-            each.modified >= wall - DELIVERY_WINDOW_S
+            each.modified >= wall - MAX_NOTIFY_DELIVERY_S
             for each in self._subscriptions.list_subscriptions(aor)
         )
-        spread = 0 if is_new or aor in self._watched else crc32(aor) % 1_000 / 1_000
+        spread = 0 if is_new or aor in self._watched_users else crc32(aor) % 1_000 / 1_000
         self.on_subscription_change(aor, now + spread * FULL_CHECK_INTERVAL_S)
 
     def on_subscription_change(self, aor: bytes, now: float) -> None:
         """Schedule NOTIFYs as needed for a user whose watchers have subscribed or unsubscribed."""
-        self._watched.setdefault(aor, WatchedUser())
+        self._watched_users.setdefault(aor, WatchedUser())
         self._schedule_check(aor, now)
 
     def on_registration_change(self, aor: bytes, now: float, wall: int) -> None:
         """Schedule a BLF and presence update if a REGISTER has changed a watched user's phones."""
-        watched = self._watched.get(aor)
+        watched = self._watched_users.get(aor)
         if watched is None:
             return
         phones = self.calls.registered_phones(aor, wall)
         if watched.phones != phones.keys():
             self._schedule_check(aor, now)
-        elif aor in self._connections:  # the same phone may have a new connection
-            self._connections[aor] = [*phones.values()], self._connections[aor][1]
+        elif aor in self._connected_phones_by_aor:  # the same phone may have a new connection
+            self._connected_phones_by_aor[aor] = (
+                [*phones.values()],
+                self._connected_phones_by_aor[aor][1],
+            )
 
     def on_call_change(self, parties: Iterable[bytes], now: float) -> None:
         """Schedule a BLF update for each watched user among the `parties` of calls that have
         changed.
         """
         for party in parties:
-            aor = self._users.get(party, party)
-            if aor in self._watched:
+            aor = self._aor_by_phone_id.get(party, party)
+            if aor in self._watched_users:
                 self._schedule_check(aor, now)
 
     def watchers_at_limit(self) -> list[bytes]:
         """Return the watchers that have reached the limit of subscriptions."""
         return [
-            who
-            for who, lamps in self._subscription_counts.items()
-            if who and lamps >= bounds.MAX_WATCHED_USERS
+            watcher
+            for watcher, count in self._subscription_counts.items()
+            if watcher and count >= bounds.MAX_WATCHED_USERS
         ]
 
-    def resend_recent_notifies(self, now: float, everything: bool) -> None:
+    def resend_recent_notifies(self, now: float, include_older: bool) -> None:
         """Resend recent NOTIFYs, because they may have been lost.
 
-        With `everything`, all other states are also resent at their next regular check.
+        If `include_older` is True, all other watchers also get their state again at their next
+        regular check.
         """
-        for aor, watched in self._watched.items():
+        for aor, watched in self._watched_users.items():
             is_recent = any(
-                told.sent_at >= now - DELIVERY_WINDOW_S for told in watched.notified.values()
+                notified.sent_at >= now - MAX_NOTIFY_DELIVERY_S
+                for notified in watched.notified.values()
             )
             if is_recent:
                 self._schedule_check(aor, now)
-            if is_recent or everything:
-                for name, told in watched.notified.items():
-                    watched.notified[name] = told._replace(state=None)
+            if is_recent or include_older:
+                for name, notified in watched.notified.items():
+                    watched.notified[name] = notified._replace(state=None)
 
     def probe_watched_calls(self) -> None:
         """Queue a check of whether each call of a watched user is still up.
@@ -184,7 +189,9 @@ class Notifier:
         watched = (
             key
             for key, parties in self.calls.live_calls()
-            if any(self._users.get(party, party) in self._watched for party in parties)
+            if any(
+                self._aor_by_phone_id.get(party, party) in self._watched_users for party in parties
+            )
         )
         self._calls_to_probe = list(watched)
 
@@ -194,76 +201,82 @@ class Notifier:
         Workers are asked to verify the queued calls that may have ended. NOTIFYs are sent as needed
         for the watched users whose scheduled update time has come.
         """
-        for _ in range(min(PROBES_PER_TICK, len(self._calls_to_probe))):
+        for _ in range(min(CALL_PROBES_PER_TICK, len(self._calls_to_probe))):
             if not self._probe_call(self._calls_to_probe[-1]):
                 break
             self._calls_to_probe.pop()
         if now >= self._flow_check_at:
             self._flow_check_at = now + FLOW_CHECK_INTERVAL_S
-            for aor, (phones, was_connected) in self._connections.items():
+            for aor, (phones, was_connected) in self._connected_phones_by_aor.items():
                 if any(map(self._is_connected, phones)) != was_connected:
                     self._schedule_check(aor, now)
         for _ in range(USERS_PER_TICK):
-            if not self._due or self._due[0][0] > now:
+            if not self._check_queue or self._check_queue[0][0] > now:
                 return
-            at, aor = heapq.heappop(self._due)
-            if self._due_at.get(aor) == at:
-                del self._due_at[aor]
+            at, aor = heapq.heappop(self._check_queue)
+            if self._next_check_by_aor.get(aor) == at:
+                del self._next_check_by_aor[aor]
                 self._notify_watchers(aor, now, wall_ms)
 
     def _schedule_check(self, aor: bytes, at: float) -> None:
-        if at < self._due_at.get(aor, float("inf")):
-            self._due_at[aor] = at
-            heapq.heappush(self._due, (at, aor))
+        if at < self._next_check_by_aor.get(aor, float("inf")):
+            self._next_check_by_aor[aor] = at
+            heapq.heappush(self._check_queue, (at, aor))
 
     def _notify_watchers(self, aor: bytes, now: float, wall_ms: int) -> None:
         """Send a NOTIFY to each of a user's watchers whose state is out of date."""
         wall = wall_ms // 1_000
         watchers = self._subscriptions.list_subscriptions(aor)
-        places = self.calls.registered_phones(aor, wall) if watchers else {}
-        before = self._update_indexes(aor, watchers, frozenset(places), wall)
-        self._connections.pop(aor, None)
+        phones_by_id = self.calls.registered_phones(aor, wall) if watchers else {}
+        before = self._update_indexes(aor, watchers, frozenset(phones_by_id), wall)
+        self._connected_phones_by_aor.pop(aor, None)
         if not watchers:
             return
         self._schedule_check(aor, now + FULL_CHECK_INTERVAL_S)
         packages = [subscription_event_package(watcher) for watcher in watchers]
-        says = self._states(aor, places, PRESENCE_PACKAGE in packages)
-        after = self._watched[aor].notified
+        state_by_package = self._state_by_event_package(
+            aor, phones_by_id, PRESENCE_PACKAGE in packages
+        )
+        after = self._watched_users[aor].notified
         settled = True
         for watcher, package in zip(watchers, packages, strict=True):
-            told, shown = before.get(watcher.instance), says[package]
-            wanted = NotifiedState(now, watcher.cseq, not watcher.is_live(wall), shown)
-            if not watcher.is_unresponsive and (told is None or not told.is_up_to_date(wanted)):
-                if told is not None and now < told.sent_at + MIN_NOTIFY_INTERVAL_S:
-                    again = told.sent_at + MIN_NOTIFY_INTERVAL_S
-                elif self._send_notify(aor, watcher, shown, wall_ms):
-                    told, again = wanted, 0.0
+            notified, state_xml = before.get(watcher.instance), state_by_package[package]
+            wanted = NotifiedState(now, watcher.cseq, not watcher.is_live(wall), state_xml)
+            if not watcher.is_unresponsive and (
+                notified is None or not notified.is_up_to_date(wanted)
+            ):
+                if notified is not None and now < notified.sent_at + MIN_NOTIFY_INTERVAL_S:
+                    retry_at = notified.sent_at + MIN_NOTIFY_INTERVAL_S
+                elif self._send_notify(aor, watcher, state_xml, wall_ms):
+                    notified, retry_at = wanted, 0.0
                 else:
-                    again = now + RETRY_DELAY_S
-                if again:
+                    retry_at = now + RETRY_DELAY_S
+                if retry_at:
                     settled = False
-                    self._schedule_check(aor, again)
-            if told is not None:
-                after[watcher.instance] = told
+                    self._schedule_check(aor, retry_at)
+            if notified is not None:
+                after[watcher.instance] = notified
             if not wanted.is_terminated:
                 self._schedule_check(aor, now + watcher.expires - wall)
         if settled:
-            self._subscriptions.remove_expired(aor, self._horizon(wall))
+            self._subscriptions.remove_expired(aor, self._get_expiry_cutoffs(wall))
 
     def _update_indexes(
         self, aor: bytes, watchers: list[Binding], phones: frozenset[bytes], wall: int
     ) -> dict[bytes, NotifiedState]:
         """Update the indexes of a user's watchers and phones; return the states last sent."""
-        old, new = self._watched.pop(aor, None) or WatchedUser(), WatchedUser()
+        old, new = self._watched_users.pop(aor, None) or WatchedUser(), WatchedUser()
         new.phones = phones
         new.watchers = [
             each.extensions.get(WATCHER_AOR_FIELD) for each in watchers if each.is_live(wall)
         ]
         if phones != old.phones:
             for phone in old.phones - phones:
-                if self._users.get(phone) == aor:  # unless the phone now belongs to another user
-                    del self._users[phone]
-            self._users.update(dict.fromkeys(phones, aor))
+                if (
+                    self._aor_by_phone_id.get(phone) == aor
+                ):  # unless the phone now belongs to another user
+                    del self._aor_by_phone_id[phone]
+            self._aor_by_phone_id.update(dict.fromkeys(phones, aor))
         if new.watchers != old.watchers:
             self._subscription_counts.update(new.watchers)
             self._subscription_counts.subtract(old.watchers)
@@ -271,35 +284,37 @@ class Notifier:
                 if not self._subscription_counts[watcher]:
                     del self._subscription_counts[watcher]
         if watchers:
-            self._watched[aor] = new
+            self._watched_users[aor] = new
         return old.notified
 
-    def _states(
-        self, aor: bytes, places: dict[bytes, Target], with_presence: bool
+    def _state_by_event_package(
+        self, aor: bytes, phones_by_id: dict[bytes, Target], with_presence: bool
     ) -> dict[bytes, str]:
         """Return a user's current state for each event package."""
-        calls = self.calls.find_calls_of_user(aor, places)
+        calls = self.calls.find_calls_of_user(aor, phones_by_id)
         first = calls[0] if calls else None
-        phones = [each for each in places.values() if with_presence and self._is_connected(each)]
-        if with_presence and any(b";flow=" in each.received for each in places.values()):
-            self._connections[aor] = [*places.values()], bool(phones)
+        phones = [
+            each for each in phones_by_id.values() if with_presence and self._is_connected(each)
+        ]
+        if with_presence and any(b";flow=" in each.received for each in phones_by_id.values()):
+            self._connected_phones_by_aor[aor] = [*phones_by_id.values()], bool(phones)
         return {
             DIALOG_PACKAGE: dialog_element(first, b"sip:" + aor, self._shows_callers),
             PRESENCE_PACKAGE: presence_state(phones, calls) if with_presence else "",
         }
 
-    def _send_notify(self, aor: bytes, watcher: Binding, shown: str, wall_ms: int) -> bool:
+    def _send_notify(self, aor: bytes, watcher: Binding, state_xml: str, wall_ms: int) -> bool:
         """Ask a worker to send a NOTIFY to a watcher, if this node is responsible for the watcher.
 
         Return False if the NOTIFY could not be passed on and must be retried.
         """
         if not self._is_responsible(watcher):
             return True
-        number = max(wall_ms // 100 - 10 * watcher.methods, 0) + 1
+        cseq = max(wall_ms // 100 - 10 * watcher.methods, 0) + 1
         watched = watcher.extensions.get(WATCHED_URI_FIELD, b"")
         if subscription_event_package(watcher) == PRESENCE_PACKAGE:
-            body = presence_document(watched, shown)
+            body = presence_document(watched, state_xml)
         else:
-            body = dialog_info_document(watched, number, shown)
-        left = max(watcher.expires - wall_ms // 1_000, 0)
-        return self._send(Notification(aor, watcher, number, left, body))
+            body = dialog_info_document(watched, cseq, state_xml)
+        expires_s = max(watcher.expires - wall_ms // 1_000, 0)
+        return self._send(Notification(aor, watcher, cseq, expires_s, body))

@@ -81,11 +81,11 @@ def decode_watchers(payload: bytes | None) -> list[Binding]:
         return []
 
 
-def _has_subscription(payload: bytes | None, name: bytes) -> bool:
+def _has_subscription(payload: bytes | None, subscription_id: bytes) -> bool:
     """Return True if a record contains a subscription, avoiding a full decode if possible."""
-    if payload is None or name not in payload:
+    if payload is None or subscription_id not in payload:
         return False
-    return any(watcher.instance == name for watcher in decode_watchers(payload))
+    return any(watcher.instance == subscription_id for watcher in decode_watchers(payload))
 
 
 class Subscriptions:
@@ -110,10 +110,15 @@ class Subscriptions:
                 found += decode_watchers(payload)
         return found
 
-    def find_subscription(self, aor: bytes, name: bytes) -> Binding | None:
+    def find_subscription(self, aor: bytes, subscription_id: bytes) -> Binding | None:
         """Return the subscription with this ID, even if it has just expired, or None."""
         return next(
-            (each for each in self._watchers_containing(aor, name) if each.instance == name), None
+            (
+                each
+                for each in self._watchers_containing(aor, subscription_id)
+                if each.instance == subscription_id
+            ),
+            None,
         )
 
     def find_by_contact(self, aor: bytes, contact: bytes) -> list[Binding]:
@@ -171,15 +176,15 @@ class Subscriptions:
                 found = key, payload, stamp
         return found if watching < MAX_WATCHERS else None
 
-    def terminate_silently(self, aor: bytes, name: bytes, now_ms: int) -> None:
+    def terminate_silently(self, aor: bytes, subscription_id: bytes, now_ms: int) -> None:
         """Terminate a subscription without a NOTIFY, because the watcher no longer knows it."""
-        watcher = self.find_subscription(aor, name)
+        watcher = self.find_subscription(aor, subscription_id)
         if watcher is not None:
             watcher.expires, watcher.is_unresponsive = now_ms // 1_000, True
             self.save_subscription(aor, watcher, now_ms)
 
-    def remove_expired(self, aor: bytes, horizon: BindingExpiryCutoffs) -> None:
+    def remove_expired(self, aor: bytes, expiry_cutoffs: BindingExpiryCutoffs) -> None:
         """Remove a user's expired subscriptions."""
         for key in subscription_keys(aor):
             if self.table.read(key) is not None:
-                expire_bindings(self.table, key, horizon)
+                expire_bindings(self.table, key, expiry_cutoffs)

@@ -45,26 +45,28 @@ def phone_id(phone: Target) -> bytes:
     return place + b" " + extract_host(phone.received or _first_route_address(phone.path) or place)
 
 
-def possible_phone_ids(contact: bytes, reached: bytes, routes: bytes, seen: bytes) -> set[bytes]:
-    """Return the IDs of the registered phones that a party of a call may be, for BLF.
+def possible_phone_ids(
+    contact: bytes, real_address: bytes, routes: bytes, source_address: bytes
+) -> set[bytes]:
+    """Return the IDs of the registered phones that could be this party of a call, for BLF.
 
-    Each ID is the normalized `contact` plus a host. If the party's real address `reached` is known,
-    there is exactly one. Otherwise the host is that of the first route or the Contact, or that of
-    `seen`, the address that its messages come from.
+    Each ID is the normalized `contact` plus a host. If the party's `real_address` behind NAT is
+    known, there is exactly one ID. Otherwise one ID has the host of the first route or of the
+    Contact, and another the host of `source_address`.
     """
-    place = normalize_contact(contact)
-    if reached:
-        return {place + b" " + extract_host(reached)}
+    normalized = normalize_contact(contact)
+    if real_address:
+        return {normalized + b" " + extract_host(real_address)}
     return {
-        place + b" " + extract_host(each)
-        for each in (_first_route_address(routes) or place, seen)
+        normalized + b" " + extract_host(each)
+        for each in (_first_route_address(routes) or normalized, source_address)
         if each
     }
 
 
-def extract_host(place: bytes) -> bytes:
+def extract_host(address: bytes) -> bytes:
     """Return the host of an address or of a URI without a scheme."""
-    host = place.rpartition(b"@")[2].partition(b";")[0]
+    host = address.rpartition(b"@")[2].partition(b";")[0]
     if host.startswith(b"["):
         return host[1:].partition(b"]")[0]
     return host.partition(b":")[0]
@@ -94,59 +96,61 @@ class UserCalls:
     """
 
     def __init__(self, calls: SharedHashTable, phones: SharedHashTable, domains: Domains) -> None:
-        self._table = calls
-        self._phones = phones
+        self._dialog_table = calls
+        self._location_table = phones
         self._domains = domains
-        self._parties: dict[bytes, frozenset[bytes]] = {}  # parties by call key
-        self._calls: defaultdict[bytes, set[bytes]] = defaultdict(set)  # call keys by party
+        self._parties_by_call: dict[bytes, frozenset[bytes]] = {}  # parties by call key
+        self._calls_by_party: defaultdict[bytes, set[bytes]] = defaultdict(
+            set
+        )  # call keys by party
 
     def clear(self) -> None:
         """Empty the index."""
-        self._parties.clear()
-        self._calls.clear()
+        self._parties_by_call.clear()
+        self._calls_by_party.clear()
 
     def update_call(self, key: bytes, payload: bytes | None) -> frozenset[bytes]:
         """Update the index from a call's current record and return the affected parties."""
         is_known = payload is not None and is_record_well_formed(payload)
         now = frozenset(self._parties_of(payload)) if is_known and payload else NO_PARTIES
         lives = is_known and payload is not None and payload[at.AT_STATE] != DialogState.DELETED
-        before = self._parties.pop(key, NO_PARTIES)
+        before = self._parties_by_call.pop(key, NO_PARTIES)
         for party in before - now if lives else before:
-            self._calls[party].discard(key)
-            if not self._calls[party]:
-                del self._calls[party]
+            self._calls_by_party[party].discard(key)
+            if not self._calls_by_party[party]:
+                del self._calls_by_party[party]
         if lives:
-            self._parties[key] = now
+            self._parties_by_call[key] = now
             for party in now - before:
-                self._calls[party].add(key)
+                self._calls_by_party[party].add(key)
         return before | now
 
     def live_calls(self) -> Iterator[tuple[bytes, frozenset[bytes]]]:
         """Yield the key and the parties of each live call."""
-        yield from self._parties.items()
+        yield from self._parties_by_call.items()
 
     def registered_phones(self, aor: bytes, now: int) -> dict[bytes, Target]:
         """Return a user's registered contacts by phone ID."""
-        return {phone_id(phone): phone for phone in lookup(self._phones, aor, "", now)}
+        return {phone_id(phone): phone for phone in lookup(self._location_table, aor, "", now)}
 
-    def find_calls_of_user(self, aor: bytes, places: dict[bytes, Target]) -> list[CallRole]:
+    def find_calls_of_user(self, aor: bytes, phones_by_id: dict[bytes, Target]) -> list[CallRole]:
         """Return the calls in which a user takes part, ringing ones first and then oldest first.
 
-        `places` holds the user's registered contacts by phone ID.
+        `phones_by_id` holds the user's registered contacts by phone ID.
         """
-        keys = set().union(*(self._calls.get(party, ()) for party in (aor, *places)))
+        keys = set().union(*(self._calls_by_party.get(party, ()) for party in (aor, *phones_by_id)))
         found: list[CallRole] = []
         for key in keys:
-            payload = self._table.read(key)
+            payload = self._dialog_table.read(key)
             if payload is not None and is_record_well_formed(payload):
-                found += self._roles_in_call(decode(key, payload), aor, places)
+                found += self._roles_in_call(decode(key, payload), aor, phones_by_id)
         return sorted(
             found, key=lambda each: (not each.is_ringing, each.call.created_ms, each.call.key)
         )
 
     def _parties_of(self, payload: bytes) -> Iterator[bytes]:
-        yield self._aor(read_dialog_string(payload, at.FROM_URI))
-        yield self._aor(read_dialog_string(payload, at.TO_URI))
+        yield self._aor_for_uri(read_dialog_string(payload, at.FROM_URI))
+        yield self._aor_for_uri(read_dialog_string(payload, at.TO_URI))
         yield dict(decode_pairs(read_dialog_string(payload, at.EXTENSIONS))).get(b"account", b"")
         yield from possible_phone_ids(
             *(read_dialog_string(payload, field) for field in CALLER_FIELDS)
@@ -157,14 +161,14 @@ class UserCalls:
                 *(read_leg_string(payload, place, field) for field in CALLEE_FIELDS)
             )
 
-    def _aor(self, uri: bytes) -> bytes:
+    def _aor_for_uri(self, uri: bytes) -> bytes:
         try:
             return self._domains.aor_key_for_uri(parse_uri(uri))
         except BadMessage:  # a tombstone has empty URIs
             return b""
 
     def _roles_in_call(
-        self, call: DialogRecord, aor: bytes, places: dict[bytes, Target]
+        self, call: DialogRecord, aor: bytes, phones_by_id: dict[bytes, Target]
     ) -> Iterator[CallRole]:
         """Yield a user's roles in a call, as the caller or as one of the callees."""
         if call.state == DialogState.DELETED:
@@ -173,35 +177,38 @@ class UserCalls:
         phones = possible_phone_ids(
             caller.contact, caller.real_address, caller.route_set, call.source
         )
-        is_theirs = aor in (self._aor(call.from_uri), call.caller_account)
-        if (is_theirs or not phones.isdisjoint(places)) and is_party_present(call, True):
+        is_theirs = aor in (self._aor_for_uri(call.from_uri), call.caller_account)
+        if (is_theirs or not phones.isdisjoint(phones_by_id)) and is_party_present(call, True):
             yield CallRole(call, None)
         if not is_party_present(call, False):
             return
-        is_called, is_up = self._aor(call.to_uri) == aor, call.state >= DialogState.CONFIRMED_NA
+        is_called, is_up = (
+            self._aor_for_uri(call.to_uri) == aor,
+            call.state >= DialogState.CONFIRMED_NA,
+        )
         for leg in call.callees:
             phones = possible_phone_ids(
                 leg.contact, leg.real_address, leg.route_set, leg.destination
             )
-            is_theirs = not phones.isdisjoint(places) or (
-                is_called and is_leg_to_own_phone(leg, places)
+            is_theirs = not phones.isdisjoint(phones_by_id) or (
+                is_called and is_leg_to_own_phone(leg, phones_by_id)
             )
             rings = leg.state == DialogState.EARLY and not is_up
             if is_theirs and (leg.is_confirmed or rings):
                 yield CallRole(call, leg)
 
 
-def is_leg_to_own_phone(leg: Leg, places: dict[bytes, Target]) -> bool:
+def is_leg_to_own_phone(leg: Leg, phones_by_id: dict[bytes, Target]) -> bool:
     """Return True if a leg goes to one of the user's phones rather than, say, voicemail.
 
     If the user has no registered phone, any registered callee counts: the number may belong to a
     group, or the registration may have been lost.
     """
-    if not places:
+    if not phones_by_id:
         return not leg.flags & at.LEG_NOT_REGISTERED
     where = leg.destination.removesuffix(b":5060")
     return any(
         where
         in (phone.received.removesuffix(b":5060"), normalize_contact(phone.uri).rpartition(b"@")[2])
-        for phone in places.values()
+        for phone in phones_by_id.values()
     )

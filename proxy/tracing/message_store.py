@@ -54,14 +54,14 @@ class TracedMessageStore(EventFile):
         bucket = bucket_for_name(normalize_search_name(message.call_id))
         self.ring.append(message.encode(), bucket, bucket, bucket, bucket)
 
-    def messages_for_call(self, call_id: bytes, most: int) -> list[TracedMessage]:
-        """Return the last `most` messages with this Call-ID, oldest first."""
+    def messages_for_call(self, call_id: bytes, max_messages: int) -> list[TracedMessage]:
+        """Return the last `max_messages` messages with this Call-ID, oldest first."""
         found = [
             each
             for each in self._bucket_messages(call_id)
             if each.call_id == call_id[:MAX_CALL_ID_BYTES]
         ]
-        return found[:most][::-1]
+        return found[:max_messages][::-1]
 
     def initial_invites(self) -> list[tuple[TracedMessage, Message]]:
         """Return the first INVITE of each traced call, stored and parsed, newest first."""

@@ -35,6 +35,6 @@ cdef class TraceSelector:
     cdef readonly dict mask_by_call
     @cython.locals(found=int, known=int, message=Message, each=TraceFilter)
     cpdef int matching_trace_mask(self, bytes data, bytes sockaddr) except -1
-    cpdef _follow_call(self, unsigned int call, int wanted)
+    cpdef _follow_call(self, unsigned int call_id_hash, int trace_mask)
     @cython.locals(each=TraceFilter, bits=int, wanted=int)
-    cpdef inherit_followed_calls(self, TraceSelector before)
+    cpdef inherit_followed_calls(self, TraceSelector old_selector)

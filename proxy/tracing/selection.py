@@ -131,25 +131,25 @@ class TraceSelector:
             self._follow_call(datagram_call_id_hash(data), found)
         return self.unfiltered_mask | found
 
-    def _follow_call(self, call: int, wanted: int) -> None:
-        """Capture all further messages of a call for the traces in the bit mask `wanted`.
+    def _follow_call(self, call_id_hash: int, trace_mask: int) -> None:
+        """Capture all further messages of a call for the traces in the bit mask `trace_mask`.
 
-        `call` is the hash of the Call-ID. If too many calls are being traced, the oldest is
+        `call_id_hash` is the hash of the Call-ID. If too many calls are being traced, the oldest is
         dropped.
         """
         if len(self.mask_by_call) >= MAX_FOLLOWED_CALLS:
             del self.mask_by_call[next(iter(self.mask_by_call))]
-        self.mask_by_call[call] = wanted
+        self.mask_by_call[call_id_hash] = trace_mask
 
-    def inherit_followed_calls(self, before: TraceSelector) -> None:
+    def inherit_followed_calls(self, old_selector: TraceSelector) -> None:
         """Keep tracing the calls that were being traced before the list of traces changed.
 
-        `before` is the selector that this one replaces. Only traces that still exist are carried
-        over.
+        `old_selector` is the selector that this one replaces. Only traces that still exist are
+        carried over.
         """
         bits = 0
         for each in self.filters:
             bits |= each.bit
-        for call, wanted in before.mask_by_call.items():
+        for call, wanted in old_selector.mask_by_call.items():
             if wanted & bits:
                 self.mask_by_call[call] = wanted & bits

@@ -10,16 +10,17 @@ from proxy.transaction.matching cimport (
 )
 from proxy.transaction.timers cimport TimerQueue, TimerOwner, Timers
 
-cdef int ABSORBED, NEW_REQUEST, SPARE_RESPONSE, STRAY_ACK, STRAY_RESPONSE
+cdef int ABSORBED, NEW_REQUEST, RESPONSE_AFTER_FINAL, STRAY_ACK, STRAY_RESPONSE
 cdef int COMPLETED, ACCEPTED, TERMINATED
 cdef int REQUEST, ACK, SEND_PROVISIONAL, SEND_SUCCESS, SEND_FAILURE
-cdef int PROVISIONAL, SUCCESS, FAILURE, TRANSPORT_ERROR, RETRANSMIT, TIMEOUT, LINGER, STIMULI
+cdef int PROVISIONAL, SUCCESS, FAILURE, TRANSPORT_ERROR, RETRANSMIT, TIMEOUT, LINGER, STIMULUS_COUNT
 cdef int SEND_RESPONSE, RESEND_RESPONSE, SEND_REQUEST, SEND_ACK, PASS
 cdef int REPORT_TIMEOUT, REPORT_TRANSPORT_ERROR, START_RETRANSMIT, START_RETRANSMIT_T2
 cdef int START_TIMEOUT, START_LINGER, START_LINGER_T4
 cdef int CLIENT_INVITE, CLIENT_NON_INVITE, SERVER_INVITE, SERVER_NON_INVITE
-cdef int ENDED, RESENT_T1, RESENT_T2, REPEATED, TALLIES, UNANSWERED
-cdef int STATES, IGNORED, NO_ACTION, MAX_ACTIONS_PER_STEP
+cdef int STAT_COMPLETED_BY_CLASS, STAT_RESENT_T1, STAT_RESENT_T2, STAT_RESPONSE_RESENT, STAT_COUNT
+cdef int UNANSWERED
+cdef int STATE_COUNT, IGNORED, NO_ACTION, MAX_ACTIONS_PER_STEP
 cdef int NEXT_STATE[336]
 cdef int ACTIONS[1008]
 cdef tuple INITIAL_STATES
@@ -49,7 +50,7 @@ cdef class Transaction(TransactionEntry):
     cdef initialize(
         self, TransactionLayer layer, int machine, TransactionUser user, Address address,
         int listener,
-        unsigned int call)
+        unsigned int call_id_hash)
     @cython.locals(stimulus=int)
     cpdef bint send_response(self, int status, bytes datagram, double now) except *
 
@@ -100,7 +101,7 @@ cdef class TransactionLayer:
     cdef _queue_datagram(self, Transaction transaction)
     @cython.locals(interval=double)
     cdef _start_retransmit(self, Transaction transaction, double now)
-    cdef int _retransmit_column(self, double interval) except -1
+    cdef int _retransmit_stat_index(self, double interval) except -1
     cdef _send_ack(self, Transaction client, Message response)
     @cython.locals(user=TransactionUser)
     cdef _report_slow_response(self, Transaction client, double now)

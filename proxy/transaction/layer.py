@@ -40,7 +40,7 @@ ABSORBED = int(MatchResult.ABSORBED)
 NEW_REQUEST = int(MatchResult.NEW_REQUEST)
 STRAY_ACK = int(MatchResult.STRAY_ACK)
 STRAY_RESPONSE = int(MatchResult.STRAY_RESPONSE)
-SPARE_RESPONSE = int(MatchResult.SPARE_RESPONSE)
+RESPONSE_AFTER_FINAL = int(MatchResult.RESPONSE_AFTER_FINAL)
 
 COMPLETED = int(TransactionState.COMPLETED)
 ACCEPTED = int(TransactionState.ACCEPTED)
@@ -57,8 +57,8 @@ TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 RETRANSMIT = int(Stimulus.RETRANSMIT)
 TIMEOUT = int(Stimulus.TIMEOUT)
 LINGER = int(Stimulus.LINGER)
-STIMULI = len(Stimulus)
-STATES = len(TransactionState)
+STIMULUS_COUNT = len(Stimulus)
+STATE_COUNT = len(TransactionState)
 IGNORED = -1  # next-state value for an ignored stimulus
 NO_ACTION = -1  # marks an unused action slot
 SEND_RESPONSE = int(TransactionAction.SEND_RESPONSE)
@@ -81,8 +81,8 @@ SERVER_NON_INVITE = int(TransactionMachine.SERVER_NON_INVITE)
 MAX_ACTIONS_PER_STEP = 3
 if not cython.compiled:
     NEXT_STATE, ACTIONS = (
-        [0] * (4 * STATES * STIMULI),
-        [0] * (4 * STATES * STIMULI * MAX_ACTIONS_PER_STEP),
+        [0] * (4 * STATE_COUNT * STIMULUS_COUNT),
+        [0] * (4 * STATE_COUNT * STIMULUS_COUNT * MAX_ACTIONS_PER_STEP),
     )
 for row, entry in enumerate(
     step for machine in TransactionMachine for step in flatten_transition_table(machine)
@@ -98,12 +98,12 @@ INITIAL_ACTIONS = tuple(
     tuple(int(action) for action in INITIAL_TRANSITIONS[machine][1])
     for machine in TransactionMachine
 )
-ENDED = int(TransactionStat.ENDED)
-RESENT_T1 = int(TransactionStat.RESENT_T1)
-RESENT_T2 = int(TransactionStat.RESENT_T2)
-REPEATED = int(TransactionStat.REPEATED)
+STAT_COMPLETED_BY_CLASS = int(TransactionStat.COMPLETED_BY_CLASS)
+STAT_RESENT_T1 = int(TransactionStat.RESENT_T1)
+STAT_RESENT_T2 = int(TransactionStat.RESENT_T2)
+STAT_RESPONSE_RESENT = int(TransactionStat.RESPONSE_RESENT)
 UNANSWERED = int(TransactionStat.UNANSWERED)
-TALLIES = 1 + max(TransactionStat)
+STAT_COUNT = 1 + max(TransactionStat)
 
 
 class TransactionUser(TimerOwner):
@@ -140,12 +140,12 @@ class Transaction(TransactionEntry):
         user: TransactionUser,
         address: Address,
         listener: int,
-        call: int,
+        call_id_hash: int,
     ) -> None:
         """Initialise the transaction; cheaper than passing arguments to `__init__`."""
         self.layer = layer
         self.machine = machine
-        self.call_id_hash = call
+        self.call_id_hash = call_id_hash
         self.user: TransactionUser | None = user
         self.address = address
         self.listener = listener
@@ -159,7 +159,7 @@ class Transaction(TransactionEntry):
         if self.state != TERMINATED:
             driven = self.layer.run_transition(self, timer, None, now)
             if driven and timer == RETRANSMIT and self.machine >= SERVER_INVITE:
-                self.layer.stats[REPEATED] += 1
+                self.layer.stats[STAT_RESPONSE_RESENT] += 1
 
     def send_response(self, status: int, datagram: bytes, now: float) -> bool:
         """Send the transaction user's response; return False if the state does not allow it."""
@@ -168,12 +168,15 @@ class Transaction(TransactionEntry):
             stimulus = SEND_PROVISIONAL
         elif status < 300:
             stimulus = SEND_SUCCESS
-        if NEXT_STATE[(self.machine * STATES + self.state) * STIMULI + stimulus] == IGNORED:
+        if (
+            NEXT_STATE[(self.machine * STATE_COUNT + self.state) * STIMULUS_COUNT + stimulus]
+            == IGNORED
+        ):
             return False
         self.datagram = datagram
         self.layer.reserve_capacity(self, len(datagram))
         if 200 <= status < 700 and self.state < COMPLETED:
-            self.layer.stats[ENDED + status // 100] += 1
+            self.layer.stats[STAT_COMPLETED_BY_CLASS + status // 100] += 1
         return self.layer.run_transition(self, stimulus, None, now)
 
 
@@ -202,11 +205,11 @@ class TransactionLayer:
         # receives responses to locally generated requests
         self.on_local_response: Callable[[bytes], None] | None = None
         if not cython.compiled:
-            self.stats = [0] * TALLIES
+            self.stats = [0] * STAT_COUNT
 
     def get_stats(self) -> list[int]:
         """Return the cumulative transaction statistics, indexed by `TransactionStat`."""
-        return [self.stats[column] for column in range(TALLIES)]
+        return [self.stats[column] for column in range(STAT_COUNT)]
 
     def is_full(self) -> bool:
         """Return True if one more transaction would exceed the capacity."""
@@ -267,7 +270,7 @@ class TransactionLayer:
             stimulus = SUCCESS
         if self.run_transition(client, stimulus, response, now) or client.machine == CLIENT_INVITE:
             return ABSORBED
-        return SPARE_RESPONSE
+        return RESPONSE_AFTER_FINAL
 
     def find_cancelled_invite(self, cancel: Message) -> Transaction | None:
         """Return the INVITE server transaction that a CANCEL targets (§9.2), or None."""
@@ -345,14 +348,19 @@ class TransactionLayer:
         return client
 
     def restore_invite_transaction(
-        self, invite: Message, address: Address, listener: int, user: TransactionUser, call: int
+        self,
+        invite: Message,
+        address: Address,
+        listener: int,
+        user: TransactionUser,
+        call_id_hash: int,
     ) -> Transaction:
         """Create the client transaction of an INVITE that another worker has sent.
 
         It starts in the Proceeding state, so nothing is sent and no timer runs.
         """
         client: Transaction = cython.declare(Transaction, Transaction.__new__(Transaction))
-        client.initialize(self, CLIENT_INVITE, user, address, listener, call)
+        client.initialize(self, CLIENT_INVITE, user, address, listener, call_id_hash)
         client.state = TransactionState.PROCEEDING
         client.datagram = invite.data
         self.clients.add("INVITE", invite.branch, client)
@@ -375,7 +383,7 @@ class TransactionLayer:
         self, transaction: Transaction, stimulus: int, message: Message | None, now: float
     ) -> bool:
         """Run one state machine transition; return False if the stimulus is ignored."""
-        row = (transaction.machine * STATES + transaction.state) * STIMULI + stimulus
+        row = (transaction.machine * STATE_COUNT + transaction.state) * STIMULUS_COUNT + stimulus
         state = NEXT_STATE[row]
         if state == IGNORED:
             return False
@@ -421,7 +429,7 @@ class TransactionLayer:
                     self._report_slow_response(transaction, now)
                     if transaction.state == TERMINATED:
                         return
-                self.stats[self._retransmit_column(transaction.interval)] += 1
+                self.stats[self._retransmit_stat_index(transaction.interval)] += 1
             self._queue_datagram(transaction)
         elif action == SEND_ACK:
             self._send_ack(transaction, message)
@@ -453,11 +461,11 @@ class TransactionLayer:
         transaction.interval = interval
         self.timers.start(now, interval, transaction, RETRANSMIT)
 
-    def _retransmit_column(self, interval: float) -> int:
+    def _retransmit_stat_index(self, interval: float) -> int:
         """Return the index of the statistic that counts requests retransmitted after `interval`."""
         if interval >= 8 * self.t1:
-            return RESENT_T2
-        return RESENT_T1 + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
+            return STAT_RESENT_T2
+        return STAT_RESENT_T1 + (interval >= 2 * self.t1) + (interval >= 4 * self.t1)
 
     def _send_ack(self, client: Transaction, response: Message | None) -> None:
         """Send the ACK for a non-2xx final response; it replaces the stored INVITE."""

@@ -19,7 +19,7 @@ cdef inline void prefetch_bucket(list places, Py_ssize_t at) noexcept:
     """Prefetch a hash bucket into the CPU cache."""
     __builtin_prefetch(&(<PyListObject *>places).ob_item[at])
 
-cdef int BRANCH_BYTES, COOKIE_BYTES
+cdef int BRANCH_BYTES, MAGIC_COOKIE_BYTES
 cdef unsigned long long HASH_MULTIPLIER
 
 cdef inline Py_hash_t hash_random_bytes(const unsigned char *key, int at) noexcept:

@@ -23,7 +23,7 @@ if not cython.compiled:
         return int.from_bytes(key[at : at + 8], "little") * HASH_MULTIPLIER >> 32 & 0xFFFFFFFF
 
 
-COOKIE_BYTES = len(BRANCH_COOKIE)
+MAGIC_COOKIE_BYTES = len(BRANCH_COOKIE)
 HASH_MULTIPLIER = 0x9E3779B97F4A7C15
 MIN_BUCKETS = 64
 MAX_BUCKETS = 1 << 22
@@ -58,7 +58,7 @@ class TransactionTable:
     def hash_key(self, key: bytes) -> int:
         """Return the hash of a key, taken from its random part if it is one of our branches."""
         if self.has_own_branches and len(key) == BRANCH_BYTES:
-            return hash_random_bytes(key, COOKIE_BYTES)
+            return hash_random_bytes(key, MAGIC_COOKIE_BYTES)
         return hash(key)
 
     def prefetch(self, key: bytes) -> None:

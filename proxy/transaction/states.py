@@ -71,16 +71,16 @@ class MatchResult(IntEnum):
     NEW_REQUEST = 1
     STRAY_ACK = 2  # ACK for a 2xx, or its transaction was lost with a worker
     STRAY_RESPONSE = 3
-    SPARE_RESPONSE = 4  # for a non-INVITE request that already has a final response
+    RESPONSE_AFTER_FINAL = 4  # for a non-INVITE request that already has a final response
 
 
 class TransactionStat(IntEnum):
     """The statistics of the transaction layer, as indexes into `TransactionLayer.get_stats`."""
 
-    ENDED = 0  # + class (2 to 6) of the final response that a server transaction sent
+    COMPLETED_BY_CLASS = 0  # + class (2 to 6) of the final response that a server transaction sent
     RESENT_T1 = 7  # request retransmitted after T1; the next two columns: 2*T1 and 4*T1
     RESENT_T2 = 10  # any later retransmission
-    REPEATED = 11  # final response retransmitted by timer G
+    RESPONSE_RESENT = 11  # final response retransmitted by timer G
     UNANSWERED = 12  # client transaction ended by timer B or F
 
 
@@ -96,164 +96,164 @@ class TransactionMachine(IntEnum):
 TransitionRow = dict[Stimulus, tuple[TransactionState, tuple[TransactionAction, ...]] | None]
 IGNORE = None
 
-_S, _T, _A = TransactionState, Stimulus, TransactionAction
+_State, _Input, _Action = TransactionState, Stimulus, TransactionAction
 
 # RFC 3261 figure 5, RFC 6026 §7.2 (ACCEPTED, timer M)
 CLIENT_INVITE: dict[TransactionState, TransitionRow] = {
-    _S.CALLING: {
-        _T.RETRANSMIT: (_S.CALLING, (_A.SEND_REQUEST, _A.START_RETRANSMIT)),
-        _T.TIMEOUT: (_S.TERMINATED, (_A.REPORT_TIMEOUT,)),
-        _T.TRANSPORT_ERROR: (_S.TERMINATED, (_A.REPORT_TRANSPORT_ERROR,)),
-        _T.PROVISIONAL: (_S.PROCEEDING, (_A.PASS,)),
-        _T.SUCCESS: (_S.ACCEPTED, (_A.START_LINGER, _A.PASS)),
-        _T.FAILURE: (_S.COMPLETED, (_A.SEND_ACK, _A.START_LINGER, _A.PASS)),
-        _T.LINGER: IGNORE,
+    _State.CALLING: {
+        _Input.RETRANSMIT: (_State.CALLING, (_Action.SEND_REQUEST, _Action.START_RETRANSMIT)),
+        _Input.TIMEOUT: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Input.PROVISIONAL: (_State.PROCEEDING, (_Action.PASS,)),
+        _Input.SUCCESS: (_State.ACCEPTED, (_Action.START_LINGER, _Action.PASS)),
+        _Input.FAILURE: (_State.COMPLETED, (_Action.SEND_ACK, _Action.START_LINGER, _Action.PASS)),
+        _Input.LINGER: IGNORE,
     },
-    _S.PROCEEDING: {
-        _T.RETRANSMIT: IGNORE,
-        _T.TIMEOUT: IGNORE,  # from here on, the proxy's timer C applies (§16.6 step 11)
-        _T.TRANSPORT_ERROR: IGNORE,
-        _T.PROVISIONAL: (_S.PROCEEDING, (_A.PASS,)),
-        _T.SUCCESS: (_S.ACCEPTED, (_A.START_LINGER, _A.PASS)),
-        _T.FAILURE: (_S.COMPLETED, (_A.SEND_ACK, _A.START_LINGER, _A.PASS)),
-        _T.LINGER: IGNORE,
+    _State.PROCEEDING: {
+        _Input.RETRANSMIT: IGNORE,
+        _Input.TIMEOUT: IGNORE,  # from here on, the proxy's timer C applies (§16.6 step 11)
+        _Input.TRANSPORT_ERROR: IGNORE,
+        _Input.PROVISIONAL: (_State.PROCEEDING, (_Action.PASS,)),
+        _Input.SUCCESS: (_State.ACCEPTED, (_Action.START_LINGER, _Action.PASS)),
+        _Input.FAILURE: (_State.COMPLETED, (_Action.SEND_ACK, _Action.START_LINGER, _Action.PASS)),
+        _Input.LINGER: IGNORE,
     },
-    _S.COMPLETED: {
-        _T.RETRANSMIT: IGNORE,
-        _T.TIMEOUT: IGNORE,
-        _T.TRANSPORT_ERROR: (_S.TERMINATED, (_A.REPORT_TRANSPORT_ERROR,)),
-        _T.PROVISIONAL: IGNORE,
-        _T.SUCCESS: IGNORE,
-        _T.FAILURE: (_S.COMPLETED, (_A.SEND_ACK,)),
-        _T.LINGER: (_S.TERMINATED, ()),
+    _State.COMPLETED: {
+        _Input.RETRANSMIT: IGNORE,
+        _Input.TIMEOUT: IGNORE,
+        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Input.PROVISIONAL: IGNORE,
+        _Input.SUCCESS: IGNORE,
+        _Input.FAILURE: (_State.COMPLETED, (_Action.SEND_ACK,)),
+        _Input.LINGER: (_State.TERMINATED, ()),
     },
-    _S.ACCEPTED: {
-        _T.RETRANSMIT: IGNORE,
-        _T.TIMEOUT: IGNORE,
-        _T.TRANSPORT_ERROR: IGNORE,
-        _T.PROVISIONAL: IGNORE,
-        _T.SUCCESS: (_S.ACCEPTED, (_A.PASS,)),  # every 2xx of every fork is passed up
-        _T.FAILURE: IGNORE,
-        _T.LINGER: (_S.TERMINATED, ()),
+    _State.ACCEPTED: {
+        _Input.RETRANSMIT: IGNORE,
+        _Input.TIMEOUT: IGNORE,
+        _Input.TRANSPORT_ERROR: IGNORE,
+        _Input.PROVISIONAL: IGNORE,
+        _Input.SUCCESS: (_State.ACCEPTED, (_Action.PASS,)),  # every 2xx of every fork is passed up
+        _Input.FAILURE: IGNORE,
+        _Input.LINGER: (_State.TERMINATED, ()),
     },
 }
 
 # RFC 3261 figure 6
 CLIENT_NON_INVITE: dict[TransactionState, TransitionRow] = {
-    _S.TRYING: {
-        _T.RETRANSMIT: (_S.TRYING, (_A.SEND_REQUEST, _A.START_RETRANSMIT)),
-        _T.TIMEOUT: (_S.TERMINATED, (_A.REPORT_TIMEOUT,)),
-        _T.TRANSPORT_ERROR: (_S.TERMINATED, (_A.REPORT_TRANSPORT_ERROR,)),
-        _T.PROVISIONAL: (_S.PROCEEDING, (_A.PASS,)),
-        _T.SUCCESS: (_S.COMPLETED, (_A.START_LINGER_T4, _A.PASS)),
-        _T.FAILURE: (_S.COMPLETED, (_A.START_LINGER_T4, _A.PASS)),
-        _T.LINGER: IGNORE,
+    _State.TRYING: {
+        _Input.RETRANSMIT: (_State.TRYING, (_Action.SEND_REQUEST, _Action.START_RETRANSMIT)),
+        _Input.TIMEOUT: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Input.PROVISIONAL: (_State.PROCEEDING, (_Action.PASS,)),
+        _Input.SUCCESS: (_State.COMPLETED, (_Action.START_LINGER_T4, _Action.PASS)),
+        _Input.FAILURE: (_State.COMPLETED, (_Action.START_LINGER_T4, _Action.PASS)),
+        _Input.LINGER: IGNORE,
     },
-    _S.PROCEEDING: {
-        _T.RETRANSMIT: (_S.PROCEEDING, (_A.SEND_REQUEST, _A.START_RETRANSMIT_T2)),
-        _T.TIMEOUT: (_S.TERMINATED, (_A.REPORT_TIMEOUT,)),
-        _T.TRANSPORT_ERROR: (_S.TERMINATED, (_A.REPORT_TRANSPORT_ERROR,)),
-        _T.PROVISIONAL: (_S.PROCEEDING, (_A.PASS,)),
-        _T.SUCCESS: (_S.COMPLETED, (_A.START_LINGER_T4, _A.PASS)),
-        _T.FAILURE: (_S.COMPLETED, (_A.START_LINGER_T4, _A.PASS)),
-        _T.LINGER: IGNORE,
+    _State.PROCEEDING: {
+        _Input.RETRANSMIT: (_State.PROCEEDING, (_Action.SEND_REQUEST, _Action.START_RETRANSMIT_T2)),
+        _Input.TIMEOUT: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Input.PROVISIONAL: (_State.PROCEEDING, (_Action.PASS,)),
+        _Input.SUCCESS: (_State.COMPLETED, (_Action.START_LINGER_T4, _Action.PASS)),
+        _Input.FAILURE: (_State.COMPLETED, (_Action.START_LINGER_T4, _Action.PASS)),
+        _Input.LINGER: IGNORE,
     },
-    _S.COMPLETED: {
-        _T.RETRANSMIT: IGNORE,
-        _T.TIMEOUT: IGNORE,
-        _T.TRANSPORT_ERROR: IGNORE,
-        _T.PROVISIONAL: IGNORE,
-        _T.SUCCESS: IGNORE,
-        _T.FAILURE: IGNORE,
-        _T.LINGER: (_S.TERMINATED, ()),
+    _State.COMPLETED: {
+        _Input.RETRANSMIT: IGNORE,
+        _Input.TIMEOUT: IGNORE,
+        _Input.TRANSPORT_ERROR: IGNORE,
+        _Input.PROVISIONAL: IGNORE,
+        _Input.SUCCESS: IGNORE,
+        _Input.FAILURE: IGNORE,
+        _Input.LINGER: (_State.TERMINATED, ()),
     },
 }
 
 # RFC 3261 figure 7, RFC 6026 §7.1 (ACCEPTED, timer L; a transport error does not change the state)
 SERVER_INVITE: dict[TransactionState, TransitionRow] = {
-    _S.PROCEEDING: {
-        _T.REQUEST: (_S.PROCEEDING, (_A.RESEND_RESPONSE,)),
-        _T.ACK: IGNORE,
-        _T.SEND_PROVISIONAL: (_S.PROCEEDING, (_A.SEND_RESPONSE,)),
-        _T.SEND_SUCCESS: (_S.ACCEPTED, (_A.SEND_RESPONSE, _A.START_LINGER)),
-        _T.SEND_FAILURE: (
-            _S.COMPLETED,
-            (_A.SEND_RESPONSE, _A.START_RETRANSMIT, _A.START_TIMEOUT),
+    _State.PROCEEDING: {
+        _Input.REQUEST: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
+        _Input.ACK: IGNORE,
+        _Input.SEND_PROVISIONAL: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
+        _Input.SEND_SUCCESS: (_State.ACCEPTED, (_Action.SEND_RESPONSE, _Action.START_LINGER)),
+        _Input.SEND_FAILURE: (
+            _State.COMPLETED,
+            (_Action.SEND_RESPONSE, _Action.START_RETRANSMIT, _Action.START_TIMEOUT),
         ),
-        _T.TRANSPORT_ERROR: (_S.PROCEEDING, (_A.REPORT_TRANSPORT_ERROR,)),
-        _T.RETRANSMIT: IGNORE,
-        _T.TIMEOUT: IGNORE,
-        _T.LINGER: IGNORE,
+        _Input.TRANSPORT_ERROR: (_State.PROCEEDING, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Input.RETRANSMIT: IGNORE,
+        _Input.TIMEOUT: IGNORE,
+        _Input.LINGER: IGNORE,
     },
-    _S.COMPLETED: {
-        _T.REQUEST: (_S.COMPLETED, (_A.RESEND_RESPONSE,)),
-        _T.ACK: (_S.CONFIRMED, (_A.START_LINGER_T4,)),
-        _T.SEND_PROVISIONAL: IGNORE,
-        _T.SEND_SUCCESS: IGNORE,
-        _T.SEND_FAILURE: IGNORE,
-        _T.TRANSPORT_ERROR: (_S.COMPLETED, (_A.REPORT_TRANSPORT_ERROR,)),
-        _T.RETRANSMIT: (_S.COMPLETED, (_A.RESEND_RESPONSE, _A.START_RETRANSMIT)),
-        _T.TIMEOUT: (_S.TERMINATED, (_A.REPORT_TIMEOUT,)),
-        _T.LINGER: IGNORE,
+    _State.COMPLETED: {
+        _Input.REQUEST: (_State.COMPLETED, (_Action.RESEND_RESPONSE,)),
+        _Input.ACK: (_State.CONFIRMED, (_Action.START_LINGER_T4,)),
+        _Input.SEND_PROVISIONAL: IGNORE,
+        _Input.SEND_SUCCESS: IGNORE,
+        _Input.SEND_FAILURE: IGNORE,
+        _Input.TRANSPORT_ERROR: (_State.COMPLETED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Input.RETRANSMIT: (_State.COMPLETED, (_Action.RESEND_RESPONSE, _Action.START_RETRANSMIT)),
+        _Input.TIMEOUT: (_State.TERMINATED, (_Action.REPORT_TIMEOUT,)),
+        _Input.LINGER: IGNORE,
     },
-    _S.CONFIRMED: {
-        _T.REQUEST: IGNORE,
-        _T.ACK: IGNORE,
-        _T.SEND_PROVISIONAL: IGNORE,
-        _T.SEND_SUCCESS: IGNORE,
-        _T.SEND_FAILURE: IGNORE,
-        _T.TRANSPORT_ERROR: IGNORE,
-        _T.RETRANSMIT: IGNORE,
-        _T.TIMEOUT: IGNORE,
-        _T.LINGER: (_S.TERMINATED, ()),
+    _State.CONFIRMED: {
+        _Input.REQUEST: IGNORE,
+        _Input.ACK: IGNORE,
+        _Input.SEND_PROVISIONAL: IGNORE,
+        _Input.SEND_SUCCESS: IGNORE,
+        _Input.SEND_FAILURE: IGNORE,
+        _Input.TRANSPORT_ERROR: IGNORE,
+        _Input.RETRANSMIT: IGNORE,
+        _Input.TIMEOUT: IGNORE,
+        _Input.LINGER: (_State.TERMINATED, ()),
     },
-    _S.ACCEPTED: {
-        _T.REQUEST: IGNORE,  # absorbed: the callee retransmits its 2xx itself
-        _T.ACK: (_S.ACCEPTED, (_A.PASS,)),
-        _T.SEND_PROVISIONAL: IGNORE,
-        _T.SEND_SUCCESS: (_S.ACCEPTED, (_A.SEND_RESPONSE,)),
-        _T.SEND_FAILURE: IGNORE,
-        _T.TRANSPORT_ERROR: (_S.ACCEPTED, (_A.REPORT_TRANSPORT_ERROR,)),
-        _T.RETRANSMIT: IGNORE,
-        _T.TIMEOUT: IGNORE,
-        _T.LINGER: (_S.TERMINATED, ()),
+    _State.ACCEPTED: {
+        _Input.REQUEST: IGNORE,  # absorbed: the callee retransmits its 2xx itself
+        _Input.ACK: (_State.ACCEPTED, (_Action.PASS,)),
+        _Input.SEND_PROVISIONAL: IGNORE,
+        _Input.SEND_SUCCESS: (_State.ACCEPTED, (_Action.SEND_RESPONSE,)),
+        _Input.SEND_FAILURE: IGNORE,
+        _Input.TRANSPORT_ERROR: (_State.ACCEPTED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Input.RETRANSMIT: IGNORE,
+        _Input.TIMEOUT: IGNORE,
+        _Input.LINGER: (_State.TERMINATED, ()),
     },
 }
 
 # RFC 3261 figure 8
 SERVER_NON_INVITE: dict[TransactionState, TransitionRow] = {
-    _S.TRYING: {
-        _T.REQUEST: IGNORE,
-        _T.ACK: IGNORE,
-        _T.SEND_PROVISIONAL: (_S.PROCEEDING, (_A.SEND_RESPONSE,)),
-        _T.SEND_SUCCESS: (_S.COMPLETED, (_A.SEND_RESPONSE, _A.START_LINGER)),
-        _T.SEND_FAILURE: (_S.COMPLETED, (_A.SEND_RESPONSE, _A.START_LINGER)),
-        _T.TRANSPORT_ERROR: IGNORE,
-        _T.RETRANSMIT: IGNORE,
-        _T.TIMEOUT: IGNORE,
-        _T.LINGER: IGNORE,
+    _State.TRYING: {
+        _Input.REQUEST: IGNORE,
+        _Input.ACK: IGNORE,
+        _Input.SEND_PROVISIONAL: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
+        _Input.SEND_SUCCESS: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_LINGER)),
+        _Input.SEND_FAILURE: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_LINGER)),
+        _Input.TRANSPORT_ERROR: IGNORE,
+        _Input.RETRANSMIT: IGNORE,
+        _Input.TIMEOUT: IGNORE,
+        _Input.LINGER: IGNORE,
     },
-    _S.PROCEEDING: {
-        _T.REQUEST: (_S.PROCEEDING, (_A.RESEND_RESPONSE,)),
-        _T.ACK: IGNORE,
-        _T.SEND_PROVISIONAL: (_S.PROCEEDING, (_A.SEND_RESPONSE,)),
-        _T.SEND_SUCCESS: (_S.COMPLETED, (_A.SEND_RESPONSE, _A.START_LINGER)),
-        _T.SEND_FAILURE: (_S.COMPLETED, (_A.SEND_RESPONSE, _A.START_LINGER)),
-        _T.TRANSPORT_ERROR: (_S.TERMINATED, (_A.REPORT_TRANSPORT_ERROR,)),
-        _T.RETRANSMIT: IGNORE,
-        _T.TIMEOUT: IGNORE,
-        _T.LINGER: IGNORE,
+    _State.PROCEEDING: {
+        _Input.REQUEST: (_State.PROCEEDING, (_Action.RESEND_RESPONSE,)),
+        _Input.ACK: IGNORE,
+        _Input.SEND_PROVISIONAL: (_State.PROCEEDING, (_Action.SEND_RESPONSE,)),
+        _Input.SEND_SUCCESS: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_LINGER)),
+        _Input.SEND_FAILURE: (_State.COMPLETED, (_Action.SEND_RESPONSE, _Action.START_LINGER)),
+        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Input.RETRANSMIT: IGNORE,
+        _Input.TIMEOUT: IGNORE,
+        _Input.LINGER: IGNORE,
     },
-    _S.COMPLETED: {
-        _T.REQUEST: (_S.COMPLETED, (_A.RESEND_RESPONSE,)),
-        _T.ACK: IGNORE,
-        _T.SEND_PROVISIONAL: IGNORE,
-        _T.SEND_SUCCESS: IGNORE,
-        _T.SEND_FAILURE: IGNORE,
-        _T.TRANSPORT_ERROR: (_S.TERMINATED, (_A.REPORT_TRANSPORT_ERROR,)),
-        _T.RETRANSMIT: IGNORE,
-        _T.TIMEOUT: IGNORE,
-        _T.LINGER: (_S.TERMINATED, ()),
+    _State.COMPLETED: {
+        _Input.REQUEST: (_State.COMPLETED, (_Action.RESEND_RESPONSE,)),
+        _Input.ACK: IGNORE,
+        _Input.SEND_PROVISIONAL: IGNORE,
+        _Input.SEND_SUCCESS: IGNORE,
+        _Input.SEND_FAILURE: IGNORE,
+        _Input.TRANSPORT_ERROR: (_State.TERMINATED, (_Action.REPORT_TRANSPORT_ERROR,)),
+        _Input.RETRANSMIT: IGNORE,
+        _Input.TIMEOUT: IGNORE,
+        _Input.LINGER: (_State.TERMINATED, ()),
     },
 }
 
@@ -268,17 +268,17 @@ INITIAL_TRANSITIONS: dict[
     TransactionMachine, tuple[TransactionState, tuple[TransactionAction, ...]]
 ] = {
     TransactionMachine.CLIENT_INVITE: (
-        _S.CALLING,
-        (_A.SEND_REQUEST, _A.START_RETRANSMIT, _A.START_TIMEOUT),
+        _State.CALLING,
+        (_Action.SEND_REQUEST, _Action.START_RETRANSMIT, _Action.START_TIMEOUT),
     ),
     TransactionMachine.CLIENT_NON_INVITE: (
-        _S.TRYING,
-        (_A.SEND_REQUEST, _A.START_RETRANSMIT, _A.START_TIMEOUT),
+        _State.TRYING,
+        (_Action.SEND_REQUEST, _Action.START_RETRANSMIT, _Action.START_TIMEOUT),
     ),
-    TransactionMachine.SERVER_INVITE: (_S.PROCEEDING, ()),
-    TransactionMachine.SERVER_NON_INVITE: (_S.TRYING, ()),
+    TransactionMachine.SERVER_INVITE: (_State.PROCEEDING, ()),
+    TransactionMachine.SERVER_NON_INVITE: (_State.TRYING, ()),
 }
-STIMULI: dict[TransactionMachine, tuple[Stimulus, ...]] = {
+STIMULI_BY_MACHINE: dict[TransactionMachine, tuple[Stimulus, ...]] = {
     machine: tuple(next(iter(table.values()))) for machine, table in TRANSITION_TABLES.items()
 }
 

@@ -18,7 +18,7 @@ cdef class TimerQueue:
 @cython.final
 cdef class Timers:
     cdef dict _queues
-    cdef list _all
+    cdef list _queue_list
     @cython.locals(queue=TimerQueue)
     cpdef start(self, double now, double duration, TimerOwner owner, int timer)
     @cython.locals(queue=TimerQueue)

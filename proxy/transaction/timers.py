@@ -87,7 +87,7 @@ class Timers:
 
     def __init__(self) -> None:
         self._queues: dict[float, TimerQueue] = {}
-        self._all: list[TimerQueue] = []
+        self._queue_list: list[TimerQueue] = []
 
     def start(self, now: float, duration: float, owner: TimerOwner, timer: int) -> None:
         """Call `owner.on_timer(timer, …)` once `duration` seconds have passed."""
@@ -98,23 +98,23 @@ class Timers:
         queue = self._queues.get(duration)
         if queue is None:
             queue = self._queues[duration] = TimerQueue()
-            self._all.append(queue)
+            self._queue_list.append(queue)
         return queue
 
     def next_deadline(self) -> float | None:
         """Return the earliest deadline of all timers, or None if there are none."""
         earliest = NEVER
-        for queue in self._all:
+        for queue in self._queue_list:
             earliest = min(earliest, queue.first_deadline)
         return None if earliest == NEVER else earliest
 
     def fire_due(self, now: float) -> int:
         """Fire all due timers and return their number."""
         fired = 0
-        for queue in self._all:  # a callback may add a queue
+        for queue in self._queue_list:  # a callback may add a queue
             if queue.first_deadline <= now:
                 fired += queue.fire_due(now)
         return fired
 
     def __len__(self) -> int:
-        return sum(len(queue) for queue in self._all)
+        return sum(len(queue) for queue in self._queue_list)

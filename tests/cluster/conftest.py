@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from loadtests.machine.namespaces import NOT_PERMITTED
+from loadtests.machine.namespaces import EXIT_NOT_PERMITTED
 
 ROOT = Path(__file__).parent.parent.parent
 Done = subprocess.CompletedProcess[str]
@@ -29,7 +29,7 @@ def perform() -> Perform:
             timeout=600,  # a safety timeout, not a performance target
             check=False,
         )
-        if done.returncode == NOT_PERMITTED:
+        if done.returncode == EXIT_NOT_PERMITTED:
             pytest.skip(done.stderr.strip())
         return done
 

@@ -6,7 +6,7 @@ import socket
 import struct
 from collections.abc import Callable
 
-from loadtests.phones.phone import PATIENCE_S, SDP, Phone, establish_call, hang_up
+from loadtests.phones.phone import SDP, WAIT_TIMEOUT_S, Phone, establish_call, hang_up
 from loadtests.phones.wire import Packet
 
 MakePhone = Callable[..., Phone]
@@ -172,7 +172,7 @@ def answers_options(phone: Phone) -> list[bytes]:
     """
     phone.send(phone.request("OPTIONS"))
     said = []
-    while (data := phone.receive_raw(PATIENCE_S)) is not None and not data.startswith(b"SIP/"):
+    while (data := phone.receive_raw(WAIT_TIMEOUT_S)) is not None and not data.startswith(b"SIP/"):
         said.append(data)
     assert data is not None
     assert (Packet(data).status, Packet(data).method) == (200, "OPTIONS"), data

@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine.namespaces import (
-    PHONES,
     PHONES_IP,
+    PHONES_NAMESPACE,
     VIRTUAL_IP,
     NamespaceNetwork,
     NamespacesNotPermitted,
@@ -61,14 +61,14 @@ class Homes(NamespaceNetwork):
     def _build(self) -> None:
         if not shutil.which("nft"):
             raise NamespacesNotPermitted("nft is missing (nftables)")
-        for who in (PHONES, *self.nodes):
+        for who in (PHONES_NAMESPACE, *self.nodes):
             run_ip_command("netns", "add", self.namespace_name(who))
             self.run_ip_command(who, "link", "set", "lo", "up")
-        self.run_ip_command(PHONES, "addr", "add", f"{PUBLIC}/32", "dev", "lo")
+        self.run_ip_command(PHONES_NAMESPACE, "addr", "add", f"{PUBLIC}/32", "dev", "lo")
         for node in self.nodes:
             router = f"router{node}"
             run_ip_command("netns", "add", self.namespace_name(router))
-            self.join(PHONES, f"home{node}", router, "wan", f"10.79.{node}")
+            self.join(PHONES_NAMESPACE, f"home{node}", router, "wan", f"10.79.{node}")
             self.join(router, "lan", node, "eth0", "192.168.1")
             self.run_ip_command(router, "route", "add", "default", "via", f"10.79.{node}.1")
             self.run_ip_command(node, "route", "add", "default", "via", "192.168.1.1")
@@ -106,7 +106,7 @@ class Homes(NamespaceNetwork):
 @pytest.fixture
 def homes() -> Iterator[Homes]:
     try:
-        with Homes() as made, made.in_namespace(PHONES):
+        with Homes() as made, made.in_namespace(PHONES_NAMESPACE):
             yield made
     except NamespacesNotPermitted as error:
         pytest.skip(str(error))
@@ -539,7 +539,11 @@ def pair(tmp_path: Path) -> Iterator[tuple[list[FailoverNode], Rtpengine]]:
     """Two nodes with separate tables; the first holds the virtual IP."""
     nodes = []
     try:
-        with NamespaceNetwork() as network, network.in_namespace(PHONES), ExitStack() as stack:
+        with (
+            NamespaceNetwork() as network,
+            network.in_namespace(PHONES_NAMESPACE),
+            ExitStack() as stack,
+        ):
             engine = stack.enter_context(Rtpengine(tmp_path, PHONES_IP))
             for number in network.nodes:
                 folder = tmp_path / f"node-{number}"

@@ -156,7 +156,7 @@ def test_attended_transfer_to_slot_parks_caller(sipherd, party):
         phone.register()
     ours, his = caller.establish_call_with_party(bob)
     consulted = bob.call("sip:70a@example.com")
-    bob.refer(his, "70a@example.com", instead=consulted)
+    bob.refer(his, "70a@example.com", replaced_dialog=consulted)
     bob.expect("NOTIFY", "SIP/2.0 200 OK")
     assert wait_until(lambda: len(bob.received_requests("BYE")) == 2)
 

@@ -10,7 +10,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.phone import PATIENCE_S, Phone
+from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.push_service import FakePushService
 from tests.e2e.conftest import run_server
 from tests.support.servers.push_service import TOPIC, App
@@ -51,7 +51,7 @@ def sleep(app: App, server: Sipherd) -> None:
     """Close the connection, as a phone does for an app in the background."""
     app.sock.close()
     name = "sipherd:streams_open"
-    assert wait_until(lambda: server.statistics(name)[name] == 0, PATIENCE_S)
+    assert wait_until(lambda: server.statistics(name)[name] == 0, WAIT_TIMEOUT_S)
 
 
 def wake(app: App) -> None:
@@ -63,7 +63,7 @@ def wake(app: App) -> None:
 
 def expect_push(app: App, service: FakePushService) -> None:
     """Assert that the next push notification announces a call to this app."""
-    told = service.pushes.get(timeout=PATIENCE_S)
+    told = service.pushes.get(timeout=WAIT_TIMEOUT_S)
     assert (told["event"], told["provider"], told["param"]) == ("call", "apns", TOPIC)
     assert told["prid"] == f"00fc13ad-{app.user}"
 
@@ -106,7 +106,7 @@ def reload(server: Sipherd) -> None:
     name = "sipherd:reloads"
     before = server.statistics(name)[name]
     os.kill(server.pid, signal.SIGHUP)
-    assert wait_until(lambda: server.statistics(name)[name] > before, PATIENCE_S)
+    assert wait_until(lambda: server.statistics(name)[name] > before, WAIT_TIMEOUT_S)
 
 
 @pytest.mark.parametrize("disturb", [replace_workers, reload])

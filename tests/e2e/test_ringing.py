@@ -7,7 +7,7 @@ from contextlib import closing
 import pytest
 
 from loadtests.nodes.servers import Sipherd, wait_for
-from loadtests.phones.phone import PATIENCE_S, Phone
+from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from proxy.shm.arena import Arena
 from proxy.shm.location_table import LocationTable
 from tests.e2e.conftest import run_server
@@ -64,7 +64,7 @@ def test_voicemail_timeout_survives_worker_crash(tmp_path):
                 bob.expect_nothing()
                 replace_workers(server)
                 # looks like a retransmission to the phone
-                assert bob.receive_raw(PATIENCE_S) == asked.data
+                assert bob.receive_raw(WAIT_TIMEOUT_S) == asked.data
                 bob.respond(asked, 180, "Ringing")
                 bob.expect(method="CANCEL")
                 bob.respond(asked, 487, "Request Terminated")

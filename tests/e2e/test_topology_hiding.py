@@ -90,7 +90,7 @@ def test_b2bua_call_setup_survives_worker_crash(tmp_path: Path, moment: str, met
             Party(name, SharedUdpTransport((server.host, server.port))) for name in ("ann", "bob")
         )
         for each in (ann, bob):
-            stack.callback(each.switch.close)
+            stack.callback(each.shared_transport.close)
             each.register()
         death = WorkerCrash(server, bob, moment, method)
         hers, his = ann.establish_call_with_party(bob)

@@ -12,7 +12,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Sipherd, wait_until
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.party import Party, SharedStreamTransport, SharedUdpTransport
-from loadtests.phones.phone import PATIENCE_S, SDP, Phone
+from loadtests.phones.phone import SDP, WAIT_TIMEOUT_S, Phone
 from loadtests.phones.wire import Dialog, Packet
 from tests.e2e.conftest import run_server
 from tests.support.streams.pki import certificate
@@ -67,7 +67,7 @@ def uri(name: str, trunk: Party) -> str:
     """Return a trunk's URI for the server's configuration."""
     if name == "TLS":
         return f"sips:{trunk.address}"
-    return f"sip:{trunk.address};transport={trunk.switch.transport.lower()}"
+    return f"sip:{trunk.address};transport={trunk.shared_transport.transport.lower()}"
 
 
 @pytest.fixture(scope="module")
@@ -104,7 +104,7 @@ def is_registered(server: Sipherd, registrar: str) -> bool:
 def call(phone: Phone, trunk: Party, name: str = "") -> tuple[str, Packet, Packet]:
     """Call a trunk and return the INVITE as sent, the INVITE as received, and the 200."""
     before = len(trunk.received_requests("INVITE")), len(trunk.received_requests("ACK"))
-    invite = phone.invite(name or trunk.switch.transport.lower())
+    invite = phone.invite(name or trunk.shared_transport.transport.lower())
     phone.send(invite)
     answer = phone.acknowledge(invite)
     trunk.expect("ACK", after=before[1])
@@ -120,7 +120,7 @@ def test_server_registers_and_pings_trunk(
         asked = trunk.expect(method)
         assert asked.get("Via").startswith(f"SIP/2.0/{transport} 127.0.0.1:")
         assert ("transport=" + name in asked.get("Contact")) == (transport != "UDP")
-    assert wait_until(lambda: is_registered(server, uri(transport, trunk)), PATIENCE_S)
+    assert wait_until(lambda: is_registered(server, uri(transport, trunk)), WAIT_TIMEOUT_S)
     assert is_up(server, name)
     assert "INVITE" in trunk.expect("OPTIONS").get("Allow")
 
@@ -174,9 +174,9 @@ def test_failed_trunks_recover(server: Sipherd, trunks: dict[str, Party]) -> Non
     failing = {transport.lower(): trunks[transport] for transport in TRANSPORTS}
     for change, up in ((None, True), ("close", False), ("start", True)):
         for trunk in failing.values() if change else ():
-            getattr(trunk.switch, change)()
+            getattr(trunk.shared_transport, change)()
         for name in failing:
-            assert wait_until(lambda name=name, up=up: is_up(server, name) == up, PATIENCE_S)
+            assert wait_until(lambda name=name, up=up: is_up(server, name) == up, WAIT_TIMEOUT_S)
     before = {name: len(trunk.received_requests("REGISTER")) for name, trunk in failing.items()}
     for name, trunk in failing.items():  # in parallel, because it takes up to 20 s
         trunk.expect("REGISTER", after=before[name])

@@ -8,8 +8,8 @@ from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, encode, encode_records
 from proxy.cluster.merge import encode_live_record, encode_tombstone
 from proxy.cluster.messages import (
-    DATA_HEAD,
-    SNAPSHOT_HEAD,
+    DATA_HEADER_STRUCT,
+    SNAPSHOT_HEADER_STRUCT,
     ClusterHeartbeat,
     CountsReport,
     FrameKind,
@@ -78,11 +78,11 @@ RECORDS = [
 BODIES = {
     FrameKind.HELLO: Hello(1, 0, 0, WALL, (1, 2, 3)).encode(),
     FrameKind.WELCOME: Welcome(1, 0, False).encode(),
-    FrameKind.DATA: encode_records(DATA_HEAD.pack(0), RECORDS),
+    FrameKind.DATA: encode_records(DATA_HEADER_STRUCT.pack(0), RECORDS),
     FrameKind.ACK: ReplicationAck(1, 32, False, True).encode(),
     FrameKind.SYNC_ASK: SyncRequest(1, AntiEntropyDigests().bucket_checksums).encode(),
-    FrameKind.SYNC_LATER: SNAPSHOT_HEAD.pack(1),
-    FrameKind.SNAPSHOT: encode_records(SNAPSHOT_HEAD.pack(1), RECORDS),
+    FrameKind.SYNC_LATER: SNAPSHOT_HEADER_STRUCT.pack(1),
+    FrameKind.SNAPSHOT: encode_records(SNAPSHOT_HEADER_STRUCT.pack(1), RECORDS),
     FrameKind.SNAPSHOT_END: SnapshotEnd(1, 3, 0).encode(),
     FrameKind.SYNC_ACK: SyncAck(1, False).encode(),
     FrameKind.BEAT: ClusterHeartbeat(

@@ -46,7 +46,7 @@ class Flood:
 
     def round(self, watch: Callable[[bytes], object] = len) -> int:
         """Send `ROUND` mutated messages, let all timers expire, and return the blocks in use."""
-        chance = self.mutator.chance
+        chance = self.mutator.rng
         for sent in range(ROUND):
             self.number += 1
             if sent % (10 * BATCH) == 0:

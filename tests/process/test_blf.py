@@ -14,7 +14,7 @@ import pytest
 from loadtests.phones.phone import Phone, establish_call, hang_up
 from loadtests.phones.wire import Packet
 from proxy.limits.bounds import MAX_WATCHED_USERS
-from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Make, Server, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -45,13 +45,13 @@ class Watcher(Phone):
 
     def receive_until(self, enough: Callable[[], bool]) -> None:
         """Process incoming messages until `enough()` is true."""
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + WAIT_TIMEOUT_S
         while not enough():
             assert time.monotonic() < until, (self.states, self.statuses)
             data = self.receive_raw(1.0)
             if data is None:
                 self.send_authenticated()
-                data = self.receive_raw(PATIENCE_S)
+                data = self.receive_raw(WAIT_TIMEOUT_S)
             assert data is not None, (self.states, self.statuses)
             packet = Packet(data)
             self.statuses[packet.status] += 1

@@ -10,7 +10,7 @@ import pytest
 
 from loadtests.machine.call_faults import SyscallFaultInjector, build_fault_injection_library
 from loadtests.nodes.warm_start import ForkServerClient, ForkServerProcess
-from tests.support.servers.process_harness import PATIENCE_S, wait_for
+from tests.support.servers.process_harness import WAIT_TIMEOUT_S, wait_for
 
 LINE = b"hello\n"
 HIGHEST = 150  # about 120 mallocs occur between connection and reply
@@ -91,7 +91,7 @@ class Echo:
 
     def client(self) -> socket.socket:
         client = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-        client.settimeout(PATIENCE_S)
+        client.settimeout(WAIT_TIMEOUT_S)
         return client
 
     def echo_line(self, client: socket.socket, connect: bool) -> bytes:

@@ -9,12 +9,12 @@ import signal
 import socket
 
 from proxy.errors import SipherdError
-from tests.support.servers.process_harness import PATIENCE_S, Server, wait_for
+from tests.support.servers.process_harness import WAIT_TIMEOUT_S, Server, wait_for
 
 
 def connection(server: Server) -> socket.socket:
     client = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    client.settimeout(PATIENCE_S)
+    client.settimeout(WAIT_TIMEOUT_S)
     client.connect(str(server.runtime_dir / "control.sock"))
     return client
 

@@ -10,7 +10,7 @@ import pytest
 
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Packet
-from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Make, Server, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -57,7 +57,7 @@ class Gateway(Phone):
         """Receive until requests of this method have arrived for `count` calls."""
         seen: set[str] = set()
         while len(seen) < count:
-            packet = Packet(self.receive_raw(PATIENCE_S) or b"nothing")
+            packet = Packet(self.receive_raw(WAIT_TIMEOUT_S) or b"nothing")
             assert packet.first != "nothing", f"{len(seen)} of {count} {method}"
             if packet.first.startswith(method):
                 seen.add(packet.get("call-id"))

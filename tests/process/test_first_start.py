@@ -20,7 +20,7 @@ from tests.process.exchange import Exchange
 from tests.process.sip_phone import options
 from tests.support.servers.process_harness import SETTINGS, SOURCES, START_S, Server, wait_for
 from workers.storage.setup import create_tables
-from workers.system.pure_python import LAST_COMPILED_MODULE, PURE
+from workers.system.pure_python import LAST_COMPILED_MODULE, PURE_PYTHON_ENV_VAR
 
 FIRST = ("arena.", "shared_code.", "socket_calls.")  # modules with no pure Python version
 PATIENCE_S = 120.0  # allows loading the program twice on a busy machine
@@ -69,7 +69,7 @@ def maps(server: Server) -> str:
 def test_call_survives_switch_from_pure_to_compiled(make_server, clone):
     server = make_server(SETTINGS.replace("[node]", f'[node]\ndomains = ["{DOMAIN}"]'))
     *others, last = compiled()
-    start(server, clone, **{PURE: "1"})
+    start(server, clone, **{PURE_PYTHON_ENV_VAR: "1"})
     wait_for(lambda: " running " in server.log, PATIENCE_S)
     with ExitStack() as stack:
         assert str(last) not in maps(server)

@@ -16,7 +16,7 @@ from proxy.shm.arena import Arena
 from proxy.shm.worker_table import WorkerCommand, WorkerTable
 from tests.process.exchange import CALLS, Exchange
 from tests.process.sip_phone import OptionsPhone
-from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Make, Server, wait_for
 
 # The real worker requires the compiled modules.
 pytestmark = pytest.mark.compiled
@@ -77,7 +77,7 @@ def test_requests_during_handover_need_no_retransmission(
                 sent = {f"g{number}-{rounds}-{each}" for each in range(50)}
                 for call_id in sent:
                     phone.send_options("any", call_id)
-                assert phone.are_answered(sent, PATIENCE_S), server.ctl("get_statistics", "all")
+                assert phone.are_answered(sent, WAIT_TIMEOUT_S), server.ctl("get_statistics", "all")
             exchange.ring(1)
     exchange.finish()
     assert exchange.statistic("stateless_responses") == 0

@@ -15,7 +15,7 @@ from loadtests.machine.ports import free_port
 from proxy.errors import ExitStatus
 from tests.process.cluster_harness import start_both
 from tests.support.servers.health import wait_for_health
-from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, wait_for
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, wait_for
 from workers.control import health
 from workers.control.client import ServerNotResponding, send_command
 from workers.control.health import HealthStatus, check_health
@@ -45,7 +45,7 @@ def test_any_frozen_process_makes_server_unhealthy(make_server, monkeypatch):
         with pytest.raises(ServerNotResponding, match="the server is frozen") as refused:
             send_command(server.runtime_dir, "ps", {})
         assert refused.value.exit_status is ExitStatus.NO_ANSWER
-        assert time.monotonic() - began < PATIENCE_S
+        assert time.monotonic() - began < WAIT_TIMEOUT_S
     wait_for_health(server, HealthStatus.SERVING, "serving")
     monkeypatch.setattr(health, "SUPERVISOR_HUNG_MS", 2_000)
     with frozen(server.pid):
@@ -82,7 +82,7 @@ def test_http_health_endpoint_returns_200_or_503(make_server):
     wait_for(lambda: "metrics endpoint listening" in server.log)
 
     def answer() -> bytes:
-        with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as client:
+        with socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S) as client:
             client.sendall(b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n")
             return b"".join(iter(lambda: client.recv(4_096), b""))
 

@@ -11,7 +11,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN, wait_until
-from loadtests.phones.phone import PATIENCE_S, Phone, make_two_calls
+from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone, make_two_calls
 from loadtests.phones.push_service import FakePushService
 from proxy.cluster.peer_status import UP_TO_DATE_TEXT
 from proxy.cluster.settings import ClusterTimers
@@ -23,7 +23,7 @@ from tests.support.servers.stream_phone import StreamPhone
 pytestmark = pytest.mark.compiled
 
 # time to repair changes lost while the nodes connect
-REPAIRED_S = ClusterTimers().resync_interval_ms / 1_000 + PATIENCE_S
+REPAIRED_S = ClusterTimers().resync_interval_ms / 1_000 + WAIT_TIMEOUT_S
 DIALOGS = "[dialog]\nenabled = true\n"
 HOMES = 'insecure = true\nhomes = { "127.0.0.1:AT1" = [1], "127.0.0.1:AT2" = [2] }\n'
 SITES = """insecure = true
@@ -148,7 +148,7 @@ def test_app_rings_at_whichever_node_it_reconnects_to(make_server, ports, servic
             wait_for(lambda: has_binding(one, "app"))
         invite = caller.invite("app")
         caller.send(invite)
-        assert service.pushes.get(timeout=PATIENCE_S)["event"] == "call"
+        assert service.pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
         with App("app", ("127.0.0.1", ports[wakes_at])) as app:
             app.wake_up()
             asked = app.expect_invite()

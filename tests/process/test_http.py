@@ -24,7 +24,7 @@ import pytest
 from loadtests.machine.ports import free_port
 from loadtests.phones.phone import Phone, establish_call
 from tests.process.cluster_harness import Pair, start_both
-from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Make, Server, wait_for
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Make, Server, wait_for
 from workers.control.http_endpoint import MAX_AUTH_DELAYS, MAX_BODY_CHUNKS
 from workers.storage.setup import create_tables
 
@@ -93,7 +93,7 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
     asked = HttpControlClient(make, 'username = "noc"\npassword = "night"\n')
 
     def begin(source: str, password: str) -> socket.socket:
-        client = socket.create_connection(("127.0.0.1", asked.port), PATIENCE_S, (source, 0))
+        client = socket.create_connection(("127.0.0.1", asked.port), WAIT_TIMEOUT_S, (source, 0))
         head = f"GET / HTTP/1.1\r\nAuthorization: {login(password)['Authorization']}\r\n\r\n"
         client.sendall(head.encode())
         return client
@@ -114,7 +114,7 @@ def test_password_guesser_is_logged_and_delays_only_itself(make):
 
 def test_body_with_too_many_chunks_gets_413(make):
     asked = HttpControlClient(make)
-    with socket.create_connection(("127.0.0.1", asked.port), PATIENCE_S) as client:
+    with socket.create_connection(("127.0.0.1", asked.port), WAIT_TIMEOUT_S) as client:
         client.sendall(b"POST /mi HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n")
         client.sendall(b"1\r\n \r\n" * (MAX_BODY_CHUNKS + 1))
         assert client.recv(100).startswith(b"HTTP/1.1 413 ")
@@ -429,7 +429,7 @@ class MetricsClient:
         self.server = make(f'[metrics]\nlisten = "127.0.0.1:{self.port}"\n')
 
     def connect(self) -> socket.socket:
-        return socket.create_connection(("127.0.0.1", self.port), PATIENCE_S)
+        return socket.create_connection(("127.0.0.1", self.port), WAIT_TIMEOUT_S)
 
     def send_raw(self, request: bytes) -> bytes:
         """Send a raw HTTP request and return everything received until the server closes."""
@@ -507,7 +507,7 @@ def test_clients_that_never_read_do_not_block_metrics(scraped):
     deaf = [socket.socket() for _ in range(30)]
     for client in deaf:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1)
-        client.settimeout(PATIENCE_S)
+        client.settimeout(WAIT_TIMEOUT_S)
         client.connect(("127.0.0.1", scraped.port))
         client.sendall(GET)
     assert scraped.get()

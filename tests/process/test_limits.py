@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.process.sip_phone import OptionsPhone
-from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, wait_for
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -32,7 +32,7 @@ pipes = [{ name = "trunk", limit = 30, algorithm = "SBT" }]
 """
 
 
-def is_served(phone: OptionsPhone, call_id: str, within_s: float = PATIENCE_S) -> bool:
+def is_served(phone: OptionsPhone, call_id: str, within_s: float = WAIT_TIMEOUT_S) -> bool:
     phone.send_options("nobody", call_id)
     return phone.is_answered(call_id, within_s)
 

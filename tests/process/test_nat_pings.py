@@ -6,7 +6,7 @@ import pytest
 
 from loadtests.phones.wire import build_register
 from tests.process.sip_phone import HERE
-from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, wait_for
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -31,7 +31,7 @@ def test_a_phone_behind_a_nat_is_pinged(make_server):
             copied = [line for line in lines if line.startswith((b"Via", b"From", b"To", b"C"))]
             phone.send(b"\r\n".join([b"SIP/2.0 404 Not Found", *copied, b"", b""]))
         # with the default interval the second ping would take longer
-        assert time.monotonic() - begun < PATIENCE_S
+        assert time.monotonic() - begun < WAIT_TIMEOUT_S
         neighbour.settimeout(0.1)
         with pytest.raises(TimeoutError):
             neighbour.recv(4_096)

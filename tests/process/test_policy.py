@@ -10,8 +10,8 @@ import pytest
 
 from tests.process.sip_phone import OptionsPhone, options
 from tests.support.servers.process_harness import (
-    PATIENCE_S,
     SETTINGS,
+    WAIT_TIMEOUT_S,
     Make,
     Server,
     is_alive,
@@ -56,7 +56,7 @@ def test_looping_policy_hangs_only_one_worker(make_server: Make) -> None:
         wait_for(lambda: not is_alive(gone))
         for number in range(40, 80):
             phones[number % 8].send_options("known", str(number))
-            assert phones[number % 8].is_answered(str(number), PATIENCE_S), number
+            assert phones[number % 8].is_answered(str(number), WAIT_TIMEOUT_S), number
     assert server.ctl("get_statistics", "hangs") == {"sipherd:hangs": 1}
     assert "in on_request" in server.log  # the stack dump shows where it hung
     assert server.poll_exit_status() is None
@@ -100,7 +100,7 @@ def test_slow_policy_is_logged_with_its_stack(make_server: Make, tmp_path: Path)
         phone.send_options("labour", "1")
         wait_for(lambda: "process is slow" in server.log and "in on_request" in server.log)
         enough.touch()
-        assert phone.is_answered("1", PATIENCE_S)
+        assert phone.is_answered("1", WAIT_TIMEOUT_S)
     assert server.workers() == before
     assert server.ctl("get_statistics", "slow_turns") == {"sipherd:slow_turns": 1}
 
@@ -112,9 +112,9 @@ def test_policy_out_of_memory_fails_only_its_request(make_server: Make) -> None:
     with OptionsPhone(server) as phone:
         for number in range(3):
             phone.send_options("hoard", f"h{number}")
-            assert phone.is_answered(f"h{number}", PATIENCE_S)
+            assert phone.is_answered(f"h{number}", WAIT_TIMEOUT_S)
         phone.send_options("known", "2")
-        assert phone.is_answered("2", PATIENCE_S)
+        assert phone.is_answered("2", WAIT_TIMEOUT_S)
     assert server.ctl("get_statistics", "policy_errors") == {"sipherd:policy_errors": 3}
     wait_for(lambda: "MemoryError" in server.log)
     assert server.workers() == before
@@ -138,4 +138,4 @@ def test_unsendable_request_gets_immediate_response(make_server: Make) -> None:
             body = b"x" * (65_490 - len(message))
             announced = b"Content-Length: %d" % len(body)
             phone.send(message.replace(b"Content-Length: 0", announced) + body)
-            assert phone.is_answered(f"large{number}", PATIENCE_S), "no sooner than by timer F"
+            assert phone.is_answered(f"large{number}", WAIT_TIMEOUT_S), "no sooner than by timer F"

@@ -98,7 +98,7 @@ def test_following_provider_guide_yields_working_calls(
     assert ask(first, "INVITE", user) == 200, "one within the house costs nothing"
     assert call(first, user) == 200
     assert numbers(handset) == [user] * 2
-    handset.says = "486 Busy Here"
+    handset.response_status = "486 Busy Here"
     assert call(first, user) == 200
     assert numbers(voicemail) == [user]
     assert call(first, "+4940123456") == 404, "not from carrier to carrier"
@@ -126,6 +126,6 @@ def test_following_provider_guide_yields_working_calls(
     assert ask(first, "REGISTER") == 200
     # once the user has been replicated from the first server
     wait_for(lambda: ask(second, "REGISTER") == 200)
-    handset.says = "200 OK"
+    handset.response_status = "200 OK"
     before = len(numbers(handset))
     wait_for(lambda: call(second, user) == 200 and len(numbers(handset)) > before)

@@ -6,7 +6,7 @@ import pytest
 
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import DOMAIN
-from loadtests.phones.phone import PATIENCE_S, Phone
+from loadtests.phones.phone import WAIT_TIMEOUT_S, Phone
 from loadtests.phones.push_service import FakePushService
 from tests.process.cluster_harness import Make, Pair, has_binding, start_both, status
 from tests.support.servers.process_harness import wait_for
@@ -36,7 +36,7 @@ def test_call_waiting_for_push_survives_failover(make_server: Make) -> None:
             app.sock.close()
             invite = caller.invite("app")
             caller.send(invite)
-            assert service.pushes.get(timeout=PATIENCE_S)["event"] == "call"
+            assert service.pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
             # the app's binding and the waiting request
             wait_for(lambda: status(two)["records"] == 2)
             one.kill()

@@ -14,9 +14,9 @@ from loadtests.phones.wire import Packet
 from proxy.errors import ExitStatus
 from tests.process.sip_phone import OptionsPhone
 from tests.support.servers.process_harness import (
-    PATIENCE_S,
     SETTINGS,
     SOURCES,
+    WAIT_TIMEOUT_S,
     Make,
     Server,
     wait_for,
@@ -104,7 +104,7 @@ def test_new_policy_and_settings_apply_to_all_processes(make_server):
 
 def command(server: Server) -> tuple[int, str, str]:
     words = [sys.executable, "-m", "workers", "reload", "-c", str(server.file)]
-    ran = subprocess.run(words, cwd=SOURCES, capture_output=True, text=True, timeout=PATIENCE_S)
+    ran = subprocess.run(words, cwd=SOURCES, capture_output=True, text=True, timeout=WAIT_TIMEOUT_S)
     return ran.returncode, ran.stdout, ran.stderr
 
 
@@ -202,7 +202,7 @@ def test_reloads_under_load_lose_nothing(make_server):
                 sent = {f"l{number}-{rounds}-{each}" for each in range(50)}
                 for call_id in sent:
                     phone.send_options("any", call_id)
-                assert phone.are_answered(sent, PATIENCE_S), "a message was lost"
+                assert phone.are_answered(sent, WAIT_TIMEOUT_S), "a message was lost"
         wait_for(lambda: revisions(server) == {good + 1})
     statistics = server.ctl("get_statistics", "reloads", "reloads_refused")
     assert statistics == {"sipherd:reloads": good, "sipherd:reloads_refused": RELOADS - good}

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from tests.process.sip_phone import OptionsPhone
-from tests.support.servers.process_harness import PATIENCE_S, SETTINGS, Server, wait_for
+from tests.support.servers.process_harness import SETTINGS, WAIT_TIMEOUT_S, Server, wait_for
 from workers.system import priority
 
 pytestmark = pytest.mark.compiled
@@ -27,7 +27,7 @@ def test_requests_survive_killing_all_workers(make_server):
             names = [f"{turn}-{number}" for number in range(8)]
             for name in names:
                 phone.send_options("known", name)
-            assert phone.are_answered(set(names), PATIENCE_S)
+            assert phone.are_answered(set(names), WAIT_TIMEOUT_S)
     assert server.ctl("get_statistics", "restarts") == {"sipherd:restarts": 60}
 
 

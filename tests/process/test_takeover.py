@@ -16,7 +16,7 @@ import pytest
 from loadtests.phones.phone import Phone, establish_call
 from loadtests.phones.wire import Packet
 from tests.process.cluster_harness import Pair, start_both, statistic
-from tests.support.servers.process_harness import PATIENCE_S, Make, Server, wait_for
+from tests.support.servers.process_harness import WAIT_TIMEOUT_S, Make, Server, wait_for
 
 pytestmark = pytest.mark.compiled
 
@@ -72,7 +72,7 @@ class CallParties:
 
     def respond_until(self, check: Callable[[], bool]) -> None:
         """Respond to all incoming requests until `check()` is true."""
-        end = time.monotonic() + LIFETIME + PATIENCE_S
+        end = time.monotonic() + LIFETIME + WAIT_TIMEOUT_S
         while not check():
             assert time.monotonic() < end, f"{check} never became true"
             self.respond_for(0.1)
@@ -211,7 +211,7 @@ def test_ring_timeout_is_enforced_by_node_that_takes_over(make_server, ends, tmp
     os.kill(one.pid, signal.SIGKILL)
     other.ctl("clusterer_shtag_set_active", tag="vip/1")
     here = ("127.0.0.1", other.port)
-    assert ends.callee.receive_raw(PATIENCE_S)
+    assert ends.callee.receive_raw(WAIT_TIMEOUT_S)
     ends.callee.respond(asked, 180, "Ringing", to=here)
     ends.callee.expect(method="CANCEL")
     ends.callee.respond(asked, 487, "Request Terminated", to=here)

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from loadtests.machine.namespaces import (
-    PHONES,
+    PHONES_NAMESPACE,
     NamespaceNetwork,
     NamespacesNotPermitted,
     run_ip_command,
@@ -39,13 +39,15 @@ class TwoNetworks(NamespaceNetwork):
     """The server's network namespace, plus one behind each of its interfaces."""
 
     def _build(self) -> None:
-        for who in (PHONES, *self.nodes):
+        for who in (PHONES_NAMESPACE, *self.nodes):
             run_ip_command("netns", "add", self.namespace_name(who))
             self.run_ip_command(who, "link", "set", "lo", "up")
         for node in self.nodes:
             peer = ["peer", "name", "eth0", "netns", self.namespace_name(node)]
-            self.run_ip_command(PHONES, "link", "add", f"eth{node}", "type", "veth", *peer)
-            for who, device, end in ((PHONES, f"eth{node}", 1), (node, "eth0", 2)):
+            self.run_ip_command(
+                PHONES_NAMESPACE, "link", "add", f"eth{node}", "type", "veth", *peer
+            )
+            for who, device, end in ((PHONES_NAMESPACE, f"eth{node}", 1), (node, "eth0", 2)):
                 self.run_ip_command(who, "addr", "add", f"10.78.{node}.{end}/24", "dev", device)
                 self.run_ip_command(who, "link", "set", device, "up")
 
@@ -67,7 +69,7 @@ def network(tmp_path: Path) -> Iterator[TwoNetworks]:
     try:
         with TwoNetworks() as made, (tmp_path / "log").open("wb") as log:
             server = subprocess.Popen(
-                made.command_in_namespace(PHONES, command), cwd=SOURCES, stderr=log
+                made.command_in_namespace(PHONES_NAMESPACE, command), cwd=SOURCES, stderr=log
             )
             try:
                 wait_for(lambda: " running " in (tmp_path / "log").read_text())

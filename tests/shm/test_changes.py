@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proxy.errors import ShmError
-from proxy.shm.change_reader import PUBLISH_TIMEOUT_MS, ChangeReader, TableChange, make_change
-from proxy.shm.changes import MAX_KEY_BYTES, OVERRUN, ChangeRing
+from proxy.shm.change_reader import PUBLISH_TIMEOUT_MS, ChangeReader, TableChange, make_table_change
+from proxy.shm.changes import ENTRY_OVERWRITTEN, MAX_KEY_BYTES, ChangeRing
 from proxy.shm.repair import reclaim_leaked_slots
 from tests.support.shm.processes import child_processes, crash_points, killed_at, run, spawn
 
@@ -34,7 +34,7 @@ def test_reader_skips_its_own_change_only_if_it_is_next():
         assert [(change.key, change.end_position) for change in other.read_changes(9, 0)] == [
             (key, ends)
         ]
-        assert reader.position == ring.last_appended == ends
+        assert reader.position == ring.last_appended_position == ends
     ends = ring.append_stripe_change(1, 1_023)
     assert [(change.stripe, change.end_position) for change in reader.read_changes(9, 0)] == [
         (1_023, ends)
@@ -55,7 +55,7 @@ def test_each_commit_is_logged_with_its_ring_position(make_table, ring):
     assert table.commit(b"nobody", 0, None, 0, 0), "nor does this"
     table.commit(b"alice", table.read_with_stamp(b"alice")[1], b"newer", 0, 1)
     table.commit(b"alice", table.read_with_stamp(b"alice")[1], None, 0, 0)
-    assert everything(reader) == [make_change(TABLE, b"alice")] * 3
+    assert everything(reader) == [make_table_change(TABLE, b"alice")] * 3
     assert (
         ring.units
         < inserted_at
@@ -81,7 +81,7 @@ def test_reader_follows_the_ring_across_many_wraps(ring):
     for number in range(1_000):
         key = b"%d" % number * (1 + number % 40)
         ring.append_change(TABLE, key)
-        assert everything(reader) == [make_change(TABLE, key)]
+        assert everything(reader) == [make_table_change(TABLE, key)]
 
 
 def test_read_limit_leaves_remaining_changes_for_the_next_read(ring):
@@ -100,7 +100,7 @@ def test_overrun_reader_is_flagged_and_can_resume(ring):
     assert reader.overrun
     reader.skip_to_ring_head()
     ring.append_change(TABLE, b"next")
-    assert everything(reader) == [make_change(TABLE, b"next")]
+    assert everything(reader) == [make_table_change(TABLE, b"next")]
 
 
 def test_oversized_key_forces_readers_to_resynchronize(ring):
@@ -112,7 +112,7 @@ def test_oversized_key_forces_readers_to_resynchronize(ring):
     assert not reader.overrun
     later = ChangeReader(ring)
     ring.append_change(TABLE, b"alice")
-    assert everything(reader) == everything(later) == [make_change(TABLE, b"alice")]
+    assert everything(reader) == everything(later) == [make_table_change(TABLE, b"alice")]
 
 
 def test_corrupt_entry_is_reported_as_overrun(ring):
@@ -133,7 +133,9 @@ def test_an_unpublished_claim_is_waited_for_then_skipped(ring):
         if now == 1_000:
             reader.skip_to_ring_head()
         else:
-            assert everything(reader, now + PUBLISH_TIMEOUT_MS) == [make_change(TABLE, b"after")]
+            assert everything(reader, now + PUBLISH_TIMEOUT_MS) == [
+                make_table_change(TABLE, b"after")
+            ]
     assert not reader.overrun
 
 
@@ -245,4 +247,4 @@ def test_invalid_ring_size_reader_and_position_are_rejected(ring):
     first = ring.head_position
     for _ in range(65):
         ring.append_change(TABLE, b"k")
-    assert ring.read_entry(first) == OVERRUN
+    assert ring.read_entry(first) == ENTRY_OVERWRITTEN

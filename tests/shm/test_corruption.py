@@ -125,7 +125,7 @@ def test_corruption_at_run_time_causes_no_crash(healthy, tmp_path):
             table = LocationTable.open_and_recover(str(path))
             table.arena.lock_wait_ns = 1_000_000
             source = random.Random(seed)
-            pages_at = table.slabs.pages_at
+            pages_at = table.slabs.pages_offset
             for _ in range(20):
                 at = source.randrange(pages_at // 4, used // 4) * 4
                 table.arena.put_u32(at, source.randrange(1 << 32))
@@ -156,7 +156,7 @@ def test_reader_unlinks_a_record_whose_length_exceeds_its_page(table, length):
     for key in keys:
         assert table.commit(key, 0, b"payload", 1, 1)
     second = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(keys[1])))
-    table.arena.put_u32(second + layout.PAYLOAD_LENGTH, length)
+    table.arena.put_u32(second + layout.PAYLOAD_LENGTH_OFFSET, length)
     assert table.read_with_stamp(keys[1]) == (None, 0)
     assert table.commit(keys[1], 0, b"anew", 1, 1)
     assert [*map(table.read, keys)] == [b"payload", b"anew"]

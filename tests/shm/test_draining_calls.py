@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proxy.errors import ShmError
-from proxy.shm.draining_calls import MAX_ENTRIES, SLOTS, DrainingCalls
+from proxy.shm.draining_calls import HASH_SLOT_COUNT, MAX_ENTRIES, DrainingCalls
 from tests.support.shm.processes import crash_points
 
 CALLS = st.sampled_from(
@@ -61,10 +61,10 @@ def test_full_set_rejects_new_calls_and_lookups_terminate():
         False,
     ]
     kept.clear()
-    added = sum(kept.add(call) for call in range(10, 10 + SLOTS))
+    added = sum(kept.add(call) for call in range(10, 10 + HASH_SLOT_COUNT))
     assert added == MAX_ENTRIES
     assert kept.contains_call(10)
-    assert not kept.contains_call(10 + SLOTS)
+    assert not kept.contains_call(10 + HASH_SLOT_COUNT)
     assert kept.add(10), "what is there already needs no room"
 
 

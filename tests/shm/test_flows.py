@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proxy.shm.flows import NO_PROCESS, OPEN, Flow, FlowTable, FlowTables
+from proxy.shm.flows import OPEN, PROCESS_STOPPED, Flow, FlowTable, FlowTables
 
 SENDER = b"203.0.113.9"
 
@@ -41,7 +41,7 @@ def test_connection_lifecycle():
 def test_restarted_process_has_no_connections():
     table = FlowTable.create(0, 7)
     flows = FlowTables([table])
-    assert table.state == NO_PROCESS
+    assert table.state == PROCESS_STOPPED
     table.reset()
     assert table.state == OPEN
     numbers = [table.add_connection(slot, 0, 0, False, 0, SENDER) for slot in range(3)]
@@ -50,7 +50,7 @@ def test_restarted_process_has_no_connections():
     for made_up in (0, 1 << 17 << 32 | 8, 1 << 56 | 8):  # slot or process index out of range
         assert (flows.is_open(made_up), flows.accepts_responses(made_up)) == (False, False)
     for begins in (False, True):
-        table.reset() if begins else table.set_process_state(NO_PROCESS)
+        table.reset() if begins else table.set_process_state(PROCESS_STOPPED)
         assert [flows.is_open(number) for number in numbers] == [False] * 3
         assert [flows.accepts_responses(number) for number in numbers] == [False] * 3
         assert table.list_open_flows() == []

@@ -162,8 +162,8 @@ def test_event_chains_find_events_by_category():
     history = History.create(None, MIN_FILE_BYTES)
     kinds = {
         EventCategory.FAILURES: {"code": 403, "refuser": b"gateway north"},
-        EventCategory.CARRIED: {"code": 200, "gateways": b"north south"},
-        EventCategory.GONE: {"kind": EventKind.EXPIRED},
+        EventCategory.GATEWAY_CALLS: {"code": 200, "gateways": b"north south"},
+        EventCategory.LOST_REGISTRATIONS: {"kind": EventKind.EXPIRED},
         EventCategory.NONE: {"code": 486, "refuser": b"phone"},
     }
     for number in range(20_000):
@@ -193,9 +193,9 @@ def test_classification_of_events_as_failures():
     assert {kind for kind, thread in kinds.items() if thread == EventCategory.FAILURES} == {
         *(EventKind.REFUSED, EventKind.BANNED, EventKind.GATEWAY_DOWN, EventKind.NODE_LOST)
     }
-    assert {kind for kind, thread in kinds.items() if thread == EventCategory.GONE} == {
-        *(EventKind.EXPIRED, EventKind.UNREGISTERED)
-    }
+    assert {
+        kind for kind, thread in kinds.items() if thread == EventCategory.LOST_REGISTRATIONS
+    } == {*(EventKind.EXPIRED, EventKind.UNREGISTERED)}
 
 
 def test_events_are_merged_only_if_all_relevant_fields_match():

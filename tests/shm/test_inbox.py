@@ -11,7 +11,7 @@ import pytest
 from proxy.errors import ShmError
 from proxy.shm import inbox as rings
 from proxy.shm import layout
-from proxy.shm.inbox import FULL, QUEUED, WAKE, Inbox
+from proxy.shm.inbox import FULL, QUEUED, QUEUED_NEEDS_WAKEUP, Inbox
 from tests.support.shm.processes import crash_points, spawn, wait
 
 Message = tuple[int, bytes, int, bytes]
@@ -66,7 +66,7 @@ def test_full_ring_rejects_messages_and_keeps_its_contents():
 
 
 def test_message_that_is_never_resent_waits_for_a_preempted_producer(monkeypatch):
-    monkeypatch.setattr(rings, "LONG_WAIT_NS", 30_000_000_000)
+    monkeypatch.setattr(rings, "LONG_LOCK_TIMEOUT_NS", 30_000_000_000)
     inbox = Inbox.create(size=4096)
     held, holds = os.pipe()
 
@@ -79,7 +79,7 @@ def test_message_that_is_never_resent_waits_for_a_preempted_producer(monkeypatch
     child = spawn(hold)
     os.read(held, 1)
     assert inbox.push_with_long_timeout(1, b"a", 0, b"ACK") == QUEUED
-    assert inbox.arena.lock_wait_ns == rings.SHORT_WAIT_NS
+    assert inbox.arena.lock_wait_ns == rings.SHORT_LOCK_TIMEOUT_NS
     assert wait(child) == 0
     os.close(held)
     os.close(holds)
@@ -141,13 +141,13 @@ def test_corrupt_ring_is_emptied_and_counted():
 
 def test_consumer_is_woken_only_once_per_sleep():
     inbox = Inbox.create(size=4096)
-    assert (inbox.wakeup_request_id(), inbox.arena.lock_wait_ns) == (0, rings.SHORT_WAIT_NS)
+    assert (inbox.wakeup_request_id(), inbox.arena.lock_wait_ns) == (0, rings.SHORT_LOCK_TIMEOUT_NS)
     assert inbox.request_wakeup()
     dead = inbox.wakeup_request_id()
     assert inbox.request_wakeup(), "as its successor does"
     inbox.mark_wakeup_sent(dead)
     first = inbox.wakeup_request_id()
-    assert inbox.push(1, b"a", 1, b"x") == WAKE
+    assert inbox.push(1, b"a", 1, b"x") == QUEUED_NEEDS_WAKEUP
     inbox.mark_wakeup_sent(first)
     assert inbox.wakeup_request_id() == 0
     assert inbox.push(1, b"a", 2, b"x") == QUEUED  # the consumer will find both messages
@@ -157,7 +157,7 @@ def test_consumer_is_woken_only_once_per_sleep():
     assert inbox.request_wakeup()
     assert inbox.wakeup_request_id() not in (0, dead, first)
     inbox.mark_wakeup_sent(first)  # from a delayed producer; refers to an earlier sleep
-    assert inbox.push(1, b"a", 3, b"x") == WAKE
+    assert inbox.push(1, b"a", 3, b"x") == QUEUED_NEEDS_WAKEUP
 
 
 def test_sleep_sequence_number_wraps_around():
@@ -202,7 +202,7 @@ def test_no_wake_up_is_lost_between_processes():
         for number in range(each):
             while not (result := inbox.push(who, b"address", number, b"x" * (number % 500))):
                 os.sched_yield()
-            sleep = inbox.wakeup_request_id() if result == WAKE else 0
+            sleep = inbox.wakeup_request_id() if result == QUEUED_NEEDS_WAKEUP else 0
             if sleep:
                 os.eventfd_write(wake, 1)
                 inbox.mark_wakeup_sent(sleep)

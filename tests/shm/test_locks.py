@@ -100,7 +100,7 @@ def test_first_and_last_lock_are_repaired_while_others_are_held(table):
         for each in lists:
             slabs.lock_free_list(*each)
             # its first slot
-            table.arena.put_u32(slabs.free_list_lock_offset(*each) + layout.AFTER_LOCK, 0)
+            table.arena.put_u32(slabs.free_list_lock_offset(*each) + layout.LOCK_BYTES, 0)
 
     assert table.commit(*colliding_keys(table, 1, 4), 0, b"v", 1, 1)  # gives list 0 a page
     assert run(lambda: hold([0, table.stripe_mask], [(0, 0), last])) == 0

@@ -12,7 +12,7 @@ from proxy.errors import LockTimeout, ShmError
 from proxy.shm.nonce_table import (
     ACCEPTED,
     ACCEPTED_WITH_EVICTION,
-    FORGOTTEN,
+    NONCE_TOO_OLD,
     REPLAYED,
     RETRANSMISSION_SECONDS,
     SLOTS_PER_SET,
@@ -76,14 +76,14 @@ def test_oldest_nonce_is_evicted_and_cannot_be_reused():
     assert fresh(SLOTS_PER_SET + 1).capacity == 2 * SLOTS_PER_SET
     for number in (9, 8, 1, 7, 0, 6, 2, 5, 3, 4):
         assert table.record_use(number + 1, NOW_MS + number, 1, 1, NOW) == ACCEPTED
-    assert table.record_use(98, NOW_MS, 1, 1, NOW) == FORGOTTEN, "none is older"
+    assert table.record_use(98, NOW_MS, 1, 1, NOW) == NONCE_TOO_OLD, "none is older"
     assert (table.occupied_slot_count, table.evicted_nonce_count) == (SLOTS_PER_SET, 0)
     assert table.record_use(99, NOW_MS + 50, 1, 1, NOW) == ACCEPTED_WITH_EVICTION
     assert table.evicted_nonce_count == 1
-    assert table.record_use(1, NOW_MS, 1, 2, NOW) == FORGOTTEN  # it could be a replay
-    assert table.record_use(1, NOW_MS, 2, 2, NOW) == FORGOTTEN
+    assert table.record_use(1, NOW_MS, 1, 2, NOW) == NONCE_TOO_OLD  # it could be a replay
+    assert table.record_use(1, NOW_MS, 2, 2, NOW) == NONCE_TOO_OLD
     assert table.record_use(2, NOW_MS + 1, 1, 2, NOW) == REPLAYED  # still known
-    assert table.record_use(98, NOW_MS, 1, 2, NOW) == FORGOTTEN  # as old as the evicted nonce
+    assert table.record_use(98, NOW_MS, 1, 2, NOW) == NONCE_TOO_OLD  # as old as the evicted nonce
     table = fresh(2 * SLOTS_PER_SET)
     for number in range(1, 2 * SLOTS_PER_SET + 6):
         table.record_use(number, NOW_MS + number, 1, 1, NOW)
@@ -107,7 +107,7 @@ def test_replacing_an_expired_nonce_is_not_an_eviction():
 
 
 def test_nonce_older_than_the_table_counts_as_used():
-    assert fresh().record_use(7, NOW_MS - 2, 1, 1, NOW) == FORGOTTEN
+    assert fresh().record_use(7, NOW_MS - 2, 1, 1, NOW) == NONCE_TOO_OLD
 
 
 @pytest.mark.parametrize("back_s", [1, 30, 3_600])
@@ -117,11 +117,11 @@ def test_clock_set_back_to_before_the_table_does_not_block_authentication(back_s
     assert table.record_use(1, now * 1000, 1, 1, now) == ACCEPTED
     assert table.record_use(1, now * 1000, 1, 2, now) == REPLAYED
     assert other.record_use(2, now * 1000, 1, 1, now + 1) == ACCEPTED
-    assert other.record_use(3, (now - 5) * 1000, 1, 1, now + 1) == FORGOTTEN
+    assert other.record_use(3, (now - 5) * 1000, 1, 1, now + 1) == NONCE_TOO_OLD
 
 
 @pytest.mark.parametrize("used", [SLOTS_PER_SET, SLOTS_PER_SET + 1])
-@pytest.mark.parametrize(("back_s", "verdict"), [(12, FORGOTTEN), (14, ACCEPTED)])
+@pytest.mark.parametrize(("back_s", "verdict"), [(12, NONCE_TOO_OLD), (14, ACCEPTED)])
 def test_clock_set_back_blocks_a_full_set_for_at_most_twelve_seconds(used, back_s, verdict):
     table, now = NonceTable.create(None, 1, LIFETIME_MS, 0), NOW - back_s
     other = NonceTable.from_arena(table.arena)
@@ -131,7 +131,9 @@ def test_clock_set_back_blocks_a_full_set_for_at_most_twelve_seconds(used, back_
         assert {
             table.record_use(each + 1, now * 1000, 1, twin, now) for each in range(SLOTS_PER_SET)
         } == {found}
-    assert (other.record_use(77, NOW_MS - 999, 1, 1, NOW) == FORGOTTEN) == (verdict == FORGOTTEN)
+    assert (other.record_use(77, NOW_MS - 999, 1, 1, NOW) == NONCE_TOO_OLD) == (
+        verdict == NONCE_TOO_OLD
+    )
 
 
 def test_used_nonces_survive_a_restart(tmp_path):
@@ -196,7 +198,7 @@ def test_crash_never_allows_a_replay(story, crowded):
             assert table.record_use(7, NOW_MS + 900, nc, 1000 + nc, NOW) != ACCEPTED
         if crowded:  # an evicted nonce is not accepted again
             for nc in (1, 2, 3):
-                assert table.record_use(100, NOW_MS, nc, 2, NOW) in (REPLAYED, FORGOTTEN)
+                assert table.record_use(100, NOW_MS, nc, 2, NOW) in (REPLAYED, NONCE_TOO_OLD)
         once_more = table.record_use(7, NOW_MS + 900, last, 78, NOW)
         again = table.record_use(7, NOW_MS + 900, last, 79, NOW)
         assert once_more in ((ACCEPTED, ACCEPTED_WITH_EVICTION, REPLAYED) if died else (REPLAYED,))

@@ -53,7 +53,7 @@ def test_unread_events_are_limited_by_the_file_size(tmp_path):
     assert os.stat(path).st_size == MIN_FILE_BYTES
     larger = EventOutbox.create(None, 2 * MIN_FILE_BYTES)
     larger.copy_from(writer)
-    assert (larger.newest_number, larger.last_accepted_sequence, numbers(larger)) == (
+    assert (larger.newest_sequence_number, larger.last_accepted_sequence, numbers(larger)) == (
         9_000,
         51,
         kept,

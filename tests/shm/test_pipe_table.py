@@ -22,7 +22,9 @@ def make(capacity: int = 8, timing: PipeTiming = TIMING) -> RateLimitTable:
 
 def unused_tags(pipes: RateLimitTable) -> int:
     """Count the unused tags; a lookup of an unknown name ends at the first one."""
-    return sum(pipes.arena.u64(pipe_layout.TAGS + 8 * tag) == 0 for tag in range(pipes.tags))
+    return sum(
+        pipes.arena.u64(pipe_layout.HASH_INDEX_OFFSET + 8 * tag) == 0 for tag in range(pipes.tags)
+    )
 
 
 def test_lookups_stay_short_under_name_churn():
@@ -42,7 +44,9 @@ def test_lookups_stay_short_under_name_churn():
 def test_table_with_all_tags_used_by_an_earlier_version_recovers():
     pipes = make()
     for tag in range(pipes.tags):
-        pipes.arena.put_u64(pipe_layout.TAGS + 8 * tag, pipe_layout.DELETED_TAG)
+        pipes.arena.put_u64(
+            pipe_layout.HASH_INDEX_OFFSET + 8 * tag, pipe_layout.DELETED_INDEX_MARKER
+        )
     for number in range(8):
         pipes.check_request(b"%d" % number, 1, SBT, START + 4_000_000 * (number > 0))
     assert pipes.remove_idle_pipes(START + 4_000_000) == 1
@@ -115,13 +119,13 @@ def test_pipe_is_created_with_its_parameters_in_any_free_slot():
 
 def test_stopped_lock_holder_blocks_only_new_pipes_and_crash_is_repaired():
     pipes, names = make(4), (b"%d" % number for number in range(999))
-    last_tag = pipe_layout.TAGS + 8 * (pipes.tags - 1)
+    last_tag = pipe_layout.HASH_INDEX_OFFSET + 8 * (pipes.tags - 1)
     while not pipes.arena.u64(last_tag):  # until the last tag is in use too
         pipes, used = make(4), [next(names) for _ in range(4)]
         for name in used:
             pipes.find_or_create_pipe(name, 1, SBT, START)
     later = START + 4_000_000
-    pid = spawn_stopped(lambda: pipes.arena.lock(pipe_layout.LOCK))
+    pid = spawn_stopped(lambda: pipes.arena.lock(pipe_layout.LOCK_OFFSET))
     try:
         asked = [pipes.check_request(name, 1, SBT, later) for name in (used[0], b"new")]
         assert (asked, pipes.remove_idle_pipes(later)) == ([ADMITTED, PIPE_TABLE_FULL], 0)
@@ -134,8 +138,8 @@ def test_stopped_lock_holder_blocks_only_new_pipes_and_crash_is_repaired():
 def test_entry_without_a_tag_is_freed_by_repair():
     pipes = make(1)
     pipes.find_or_create_pipe(b"p", 1, SBT, START)
-    for at in range(pipe_layout.TAGS, pipes.entries_at, 8):
+    for at in range(pipe_layout.HASH_INDEX_OFFSET, pipes.entries_offset, 8):
         if pipes.arena.u64(at):
             pipes.arena.put_u32(at, 999_999)  # no such entry
-    end(spawn_stopped(lambda: pipes.arena.lock(pipe_layout.LOCK)))
+    end(spawn_stopped(lambda: pipes.arena.lock(pipe_layout.LOCK_OFFSET)))
     assert [pipes.check_request(b"p", 1, SBT, START) for _ in range(2)] == [ADMITTED, REJECTED]

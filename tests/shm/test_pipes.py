@@ -271,7 +271,7 @@ def test_corrupt_pipe_count_does_not_underflow():
     pipes = make(capacity=2)
     for name in (b"p", b"q"):
         assert pipes.check_request(name, 1, SBT, START) == ADMITTED
-    pipes.arena.put_u32(pipe_layout.PIPE_COUNT, 0)
+    pipes.arena.put_u32(pipe_layout.PIPE_COUNT_OFFSET, 0)
     later = START + 9_000_000
     assert pipes.remove_idle_pipes(later) == 2
     assert pipes.pipe_count == 0

@@ -67,7 +67,7 @@ def test_socket_drop_baseline_is_stored_for_the_next_worker():
 def test_reused_worker_slot_has_no_state_of_the_previous_worker():
     workers = WorkerTable.create()
     workers.init_slot(3, 1, WorkerCommand.SERVE)
-    workers.report_phase(3, WorkerPhase.DRAINING, live=90_000)
+    workers.report_phase(3, WorkerPhase.DRAINING, active_calls=90_000)
     assert (workers.phase(3), workers.active_calls(3)) == (WorkerPhase.DRAINING, 90_000)
     workers.set_retained_listeners(3, 1 << 63 | 1)
     assert workers.retained_listeners(3) == 1 << 63 | 1

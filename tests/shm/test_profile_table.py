@@ -13,7 +13,7 @@ from proxy.errors import LockTimeout, ShmError, TableFull
 from proxy.shm.arena import hash64
 from proxy.shm.group_counts import ProfileCountTracker
 from proxy.shm.in_parts import iter_batches
-from proxy.shm.profile_table import COUNT_AT, GROUP_BYTES, ProfileTable
+from proxy.shm.profile_table import DIALOG_COUNT_OFFSET, GROUP_BYTES, ProfileTable
 from tests.support.shm.processes import crash_points, killed_at, sum_in_parallel
 
 KEY = b"caller\0alice25"  # hashes to the last stripe and the last of 256 groups
@@ -88,7 +88,7 @@ def test_corrupt_count_does_not_underflow():
     table = ProfileTable.create(None, 10, 10)
     for number in range(2):
         assert table.join(KEY, did(number), 7, 2, NOW)
-    counts = range(table.groups_at + COUNT_AT, table.members_at, GROUP_BYTES)
+    counts = range(table.groups_offset + DIALOG_COUNT_OFFSET, table.members_offset, GROUP_BYTES)
     (at,) = [at for at in counts if table.arena.u32(at)]
     table.arena.put_u32(at, 0)
     for number in range(2):
@@ -272,7 +272,7 @@ def test_crash_at_any_store_leaves_members_and_counts_consistent(operation, swep
             assert table.remove_member(KEY, member, NOW)
         table.free_empty_groups(0, table.groups, NOW + 100)
         assert groups(table) == []
-        owners = range(table.members_at, table.members_at + 32 * table.members, 32)
+        owners = range(table.members_offset, table.members_offset + 32 * table.members, 32)
         assert not any(map(table.arena.u32, owners)), "a place is lost"
     assert sizes[0] == before
     assert sizes in (sorted(sizes), sorted(sizes, reverse=True)), "a change was undone"

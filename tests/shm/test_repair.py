@@ -45,7 +45,7 @@ def test_check_rejects_a_file_that_is_not_a_record_table(tmp_path):
 def test_check_of_a_live_table_reports_a_miscounted_stripe(table, word, value):
     (key,) = colliding_keys(table, 1, 63)
     put(table, key, b"record")
-    table.arena.put_u32(table.stripe_lock_offset(63) + layout.AFTER_LOCK + word, value)
+    table.arena.put_u32(table.stripe_lock_offset(63) + layout.LOCK_BYTES + word, value)
     assert check_table_file(table.arena.path).errors == ["stripe 63 has a wrong record count"]
     put(table, key, None)
 
@@ -55,7 +55,7 @@ def test_free_list_pointing_to_a_smaller_slot_is_reported_and_rebuilt(table):
     put(table, small, b"small")
     free = slot_of(table, small) + 128
     table.arena.put_u32(
-        table.slabs.free_list_lock_offset(LARGEST, 1) + layout.AFTER_LOCK, free >> 5
+        table.slabs.free_list_lock_offset(LARGEST, 1) + layout.LOCK_BYTES, free >> 5
     )
     assert check_table(table).errors == [f"a free list of 65536 leads to {free}, which is not free"]
     assert check_table_file(shutil.copy(table.arena.path, table.arena.path + "2")).ok, (
@@ -66,22 +66,24 @@ def test_free_list_pointing_to_a_smaller_slot_is_reported_and_rebuilt(table):
 
 
 def test_slots_exist_only_in_pages_with_a_valid_descriptor(table):
-    slabs, first, page = table.slabs, table.slabs.pages_at, layout.PAGE_BYTES
+    slabs, first, page = table.slabs, table.slabs.pages_offset, layout.PAGE_BYTES
     put(table, *colliding_keys(table, 1), bytes(100))
-    word = table.arena.u32(slabs.table_at)
+    word = table.arena.u32(slabs.page_table_offset)
     assert word == 0x5A_A6_01_02, "list 1 of the second size, as released servers write it"
     for beside in (-4, 4 * slabs.page_count):
-        table.arena.put_u32(slabs.table_at + beside, word)
+        table.arena.put_u32(slabs.page_table_offset + beside, word)
     places = (0, 408 * 160, 409 * 160, 32, page, 408 * 160 - page, slabs.page_count * page)
     assert [slabs.slot_size(first + at) for at in places] == [160, 160, 0, 0, 0, 0, 0]
     for damaged in (word ^ 1 << 16, 0x5A_A3_04_02, 0x5A_82_01_26):  # check, list, size
-        table.arena.put_u32(slabs.table_at, damaged)
+        table.arena.put_u32(slabs.page_table_offset, damaged)
         assert (slabs.slot_size(first), slabs.page_size_class(0)) == (0, -1)
 
 
 def test_slots_leaked_by_dead_writers_are_reclaimed_incrementally(table):
     table.arena.lock_wait_ns = 0
-    table.arena.put_u32(table.slabs.hint_at, 1)  # leave an unassigned page before the leaked slots
+    table.arena.put_u32(
+        table.slabs.free_page_hint_offset, 1
+    )  # leave an unassigned page before the leaked slots
     for hash32 in range(4):
         table.slabs.allocate_slot(65_000, hash32, 0)
     pid = spawn_stopped(lambda: table.lock_stripe(3))
@@ -102,7 +104,7 @@ def test_scavenger_and_scan_survive_a_broken_chain(table, link):
     put(table, key, b"record")
     table.slabs.allocate_slot(100, 5, 0)
     at = slot_of(table, key)
-    table.arena.put_u32(at + layout.NEXT, link or at >> 5)
+    table.arena.put_u32(at + layout.SLOT_NEXT_OFFSET, link or at >> 5)
     table.arena.put_u32(table.bucket_head_offset(9), 0xFFFF_FFF0)
     assert reclaim_leaked_slots(table, 1_000_000) == 1
     assert table.scan_expired(0, 0, 99) == ([], 0)
@@ -116,7 +118,7 @@ def test_scan_unlinks_a_record_longer_than_its_slot(make_table):
     for key in (*keys, *colliding_keys(table, 1, 5)):
         put(table, key, b"record")
     assert check_table(table)[1:3] == (3, 3)
-    table.arena.put_u32(slot_of(table, keys[1]) + layout.PAYLOAD_LENGTH, 128)
+    table.arena.put_u32(slot_of(table, keys[1]) + layout.PAYLOAD_LENGTH_OFFSET, 128)
     assert table.scan_bucket(1_029) == [(keys[0], b"record")]
     assert (table.count, check_table(table).errors) == (2, [])
 
@@ -124,7 +126,7 @@ def test_scan_unlinks_a_record_longer_than_its_slot(make_table):
 def test_scavenger_corrects_a_cached_record_count_that_is_too_low(make_table):
     table = make_table(3)
     put(table, b"alice", b"record")
-    table.arena.put_u64(layout.KIND_WORDS_AT + 8, 0)
+    table.arena.put_u64(layout.CUSTOM_HEADER_OFFSET + 8, 0)
     reclaim_leaked_slots(table, 1_000_000)
     assert fill(table, b"record") == 2
 
@@ -143,14 +145,16 @@ def test_empty_pages_are_released_only_when_exhausted_and_unlocked(make_table):
         released = slabs.release_empty_pages()
     finally:
         end(pid)
-    kept = (table.used_bytes - slabs.pages_at) // layout.PAGE_BYTES
-    words = {table.arena.u32(slabs.table_at + 4 * page) for page in range(slabs.page_count)}
+    kept = (table.used_bytes - slabs.pages_offset) // layout.PAGE_BYTES
+    words = {
+        table.arena.u32(slabs.page_table_offset + 4 * page) for page in range(slabs.page_count)
+    }
     assert ({word >> 8 & 0xFF for word in words if word}, table.recovered_lock_count) == ({1}, 1)
     assert released == slabs.page_count - kept
     # simulate a concurrent search for a free page
-    table.arena.put_u32(slabs.hint_at, slabs.page_count)
+    table.arena.put_u32(slabs.free_page_hint_offset, slabs.page_count)
     assert slabs.release_empty_pages() == kept
-    table.arena.put_u32(slabs.hint_at, slabs.page_count)
+    table.arena.put_u32(slabs.free_page_hint_offset, slabs.page_count)
     assert slabs.release_empty_pages() == 0
     put(table, b"alice", b"finds a page")
 

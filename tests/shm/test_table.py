@@ -13,7 +13,7 @@ import pytest
 from proxy.errors import ShmError, TableFull
 from proxy.shm import layout
 from proxy.shm.arena import Arena
-from proxy.shm.change_reader import ChangeReader, make_change
+from proxy.shm.change_reader import ChangeReader, make_table_change
 from proxy.shm.changes import ChangeRing
 from proxy.shm.dialog_table import DialogTable
 from proxy.shm.earliest import earliest_expiry
@@ -58,7 +58,7 @@ def test_payloads_of_every_size_round_trip(table, size):
     assert table.read_with_stamp(b"alice")[0] == payload
     assert table.scan(0, 99) == ([(b"alice", payload)], 0)
     assert check_table(table).errors == []
-    assert table.used_bytes == table.slabs.pages_at + layout.PAGE_BYTES * (1 + (size > 32_768))
+    assert table.used_bytes == table.slabs.pages_offset + layout.PAGE_BYTES * (1 + (size > 32_768))
 
 
 def test_record_too_large_for_any_slot_is_rejected(table):
@@ -207,7 +207,9 @@ def test_each_kind_of_commit_reports_its_change_ring_position(table):
         noted.append(table.last_change_position)
     assert noted == sorted({*noted})
     table.set_legacy_timestamp(1 << 40)
-    assert table.arena.u64(layout.KIND_WORDS_AT + 32) == 1 << 40, "where earlier versions look"
+    assert table.arena.u64(layout.CUSTOM_HEADER_OFFSET + 32) == 1 << 40, (
+        "where earlier versions look"
+    )
 
 
 def test_earliest_expiry_is_found_in_the_middle_of_a_chain(table):
@@ -253,7 +255,7 @@ def test_attach_after_power_failure_frees_locks_and_recounts_stripes(make_table,
         put(table, key, bytes(60_000), 300)
     stripes = [table.stripe_lock_offset(0), table.stripe_lock_offset(last)]
     for at in stripes:
-        table.arena.zero(at + layout.AFTER_LOCK + 4, 12)
+        table.arena.zero(at + layout.LOCK_BYTES + 4, 12)
     locks = [
         *stripes,
         table.slabs.free_list_lock_offset(
@@ -279,7 +281,7 @@ def test_attach_reclaims_slots_left_unlinked_by_a_dead_writer(make_table):
         put(table, key, bytes(65_000))
     for key in (b"alice", b"bob"):
         table.arena.put_u32(table.bucket_head_offset(table.hash_key(key)), 0)
-    table.arena.put_u64(layout.KIND_WORDS_AT + 8, 0)  # the cached record count
+    table.arena.put_u64(layout.CUSTOM_HEADER_OFFSET + 8, 0)  # the cached record count
     again = restarted(table)
     assert again.recovery_result[:3] == (1, 0, 2)
     assert (fill(again, b"x"), check_table(again).ok, check_table(again).leaked_slots) == (
@@ -376,9 +378,11 @@ def test_check_reports_a_duplicate_key(table):
     for key in keys:
         put(table, key, b"payload")
     newer = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(keys[0])))
-    older = table.slabs.follow_link(newer + layout.NEXT)
-    record = table.arena.copy(older + layout.CHECKSUM, layout.SLOT_SIZES[0] - layout.CHECKSUM)
-    table.arena.put(newer + layout.CHECKSUM, record)
+    older = table.slabs.follow_link(newer + layout.SLOT_NEXT_OFFSET)
+    record = table.arena.copy(
+        older + layout.SLOT_CHECKSUM_OFFSET, layout.SLOT_SIZES[0] - layout.SLOT_CHECKSUM_OFFSET
+    )
+    table.arena.put(newer + layout.SLOT_CHECKSUM_OFFSET, record)
     assert check_table(table).errors == [f"bucket 5: two records have the key {keys[0]!r}"]
 
 
@@ -388,7 +392,7 @@ def test_check_terminates_on_a_cyclic_chain_or_free_list(table):
     live = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(key)))
     free = live + layout.SLOT_SIZES[0]
     for at in (live, free):
-        table.arena.put_u32(at + layout.NEXT, at >> layout.REF_SHIFT)
+        table.arena.put_u32(at + layout.SLOT_NEXT_OFFSET, at >> layout.SLOT_REFERENCE_SHIFT)
     ends = {"bucket 5: its chain has a loop", f"the slot at {free} is free twice"}
     assert ends <= {*check_table(table).errors}
 
@@ -398,7 +402,7 @@ def test_free_list_pointing_to_a_live_record_does_not_reuse_its_slot(table):
     put(table, keys[0], b"old")
     slot = table.arena.u32(table.bucket_head_offset(table.hash_key(keys[0])))
     table.arena.put_u32(
-        table.slabs.free_list_lock_offset(0, 5 % layout.FREE_LISTS_PER_CLASS) + layout.AFTER_LOCK,
+        table.slabs.free_list_lock_offset(0, 5 % layout.FREE_LISTS_PER_CLASS) + layout.LOCK_BYTES,
         slot,
     )
     assert "which is not free" in check_table(table).errors[0]
@@ -413,13 +417,13 @@ def test_free_list_pointing_to_a_live_record_does_not_reuse_its_slot(table):
 
 
 def test_attach_clears_garbage_in_an_unassigned_page(table):
-    table.arena.put(table.slabs.pages_at + layout.PAGE_BYTES - 999, b"x" * 999)
-    table.arena.put_u32(table.slabs.table_at, 0xFFFF)  # the page's owner
-    table.arena.put_u32(table.slabs.hint_at, 0xFFFF)  # the free-page hint
+    table.arena.put(table.slabs.pages_offset + layout.PAGE_BYTES - 999, b"x" * 999)
+    table.arena.put_u32(table.slabs.page_table_offset, 0xFFFF)  # the page's owner
+    table.arena.put_u32(table.slabs.free_page_hint_offset, 0xFFFF)  # the free-page hint
     again = restarted(table)
-    assert again.arena.is_zero(again.slabs.pages_at, layout.PAGE_BYTES)
+    assert again.arena.is_zero(again.slabs.pages_offset, layout.PAGE_BYTES)
     put(again, b"alice", b"record")
-    assert slot_of(again, b"alice") < again.slabs.pages_at + layout.PAGE_BYTES
+    assert slot_of(again, b"alice") < again.slabs.pages_offset + layout.PAGE_BYTES
     again.close()
 
 
@@ -447,7 +451,9 @@ def test_corruption_loses_only_the_corrupt_record(tmp_path, broken, loaded):
     again.close()
 
 
-@pytest.mark.parametrize("word", [layout.STATE, layout.HASH, layout.PAYLOAD_LENGTH])
+@pytest.mark.parametrize(
+    "word", [layout.SLOT_STATE_OFFSET, layout.SLOT_HASH_OFFSET, layout.PAYLOAD_LENGTH_OFFSET]
+)
 def test_every_damaged_record_is_counted(table, word):
     keys = [*colliding_keys(table, 3), b"alice"]
     for key in keys:
@@ -468,7 +474,7 @@ def test_recovered_records_do_not_offset_the_count_of_lost_ones(table):
     for key in [*colliding_keys(table, 5), b"alice"]:
         put(table, key, b"record")
     table.arena.put_u32(table.bucket_head_offset(5), 0xFFFFFFF0)
-    table.arena.put(slot_of(table, b"alice") + layout.CHECKSUM, b"junk")
+    table.arena.put(slot_of(table, b"alice") + layout.SLOT_CHECKSUM_OFFSET, b"junk")
     assert restarted(table).recovery_result[:3] == (5, 1, 1)
 
 
@@ -481,7 +487,7 @@ def test_only_one_version_of_a_record_is_recovered(tmp_path):
     bucket_at, old = table.bucket_head_offset(5), slot_of(table, alice)
     for key in (*others, alice):
         put(table, key, b"new")
-    table.arena.put_u32(old + layout.STATE, layout.LIVE)
+    table.arena.put_u32(old + layout.SLOT_STATE_OFFSET, layout.SLOT_LIVE)
     table.arena.put_u32(bucket_at, 0xFFFFFFF0)
     table.close()
     again = LocationTable.open_and_recover(str(path))
@@ -496,7 +502,7 @@ def test_check_tolerates_wrong_counts_after_a_crash(tmp_path):
     for is_clean in (False, True):
         table = LocationTable.create(str(path), 64, seed=7)
         put(table, b"alice", b"payload")
-        at = table.stripe_lock_offset(table.hash_key(b"alice")) + layout.AFTER_LOCK + 4
+        at = table.stripe_lock_offset(table.hash_key(b"alice")) + layout.LOCK_BYTES + 4
         table.arena.put_u32(at, 0)
         table.close(clean=is_clean)
         assert check_table_file(str(path)).ok != is_clean
@@ -519,13 +525,15 @@ def test_link_corrupted_at_run_time_is_cut(make_table, reads, leads, left):
     for key in keys:
         put(table, key, b"old")
     last = table.slabs.follow_link(table.bucket_head_offset(table.hash_key(keys[0])))
-    table.arena.put_u32(last + layout.NEXT, (last + leads) >> layout.REF_SHIFT)
+    table.arena.put_u32(
+        last + layout.SLOT_NEXT_OFFSET, (last + leads) >> layout.SLOT_REFERENCE_SHIFT
+    )
     ring = ChangeRing.create()
     table.enable_change_log(ring, 5)
     reader = ChangeReader(ring)
     assert not reads(table, keys[0])
     assert reader.read_changes(9, 0) == [
-        make_change(5, b"", table.hash_key(keys[0]) & table.stripe_mask)
+        make_table_change(5, b"", table.hash_key(keys[0]) & table.stripe_mask)
     ]
     assert [table.read_with_stamp(key)[0] for key in keys] == [None, None, left]
     assert check_table(table).ok

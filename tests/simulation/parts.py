@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import NamedTuple
 
-from proxy.cluster.merge import HEAD, TOMBSTONE
-from proxy.dialog.layout import AT_CREATED, AT_OWNER, AT_VERSION
+from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE
+from proxy.dialog.layout import AT_CREATED, AT_OWNER_NODE, AT_VERSION
 from proxy.dialog.record import read_dialog_id
-from proxy.dialog.replica import is_dialog_tombstone, progress_rank
+from proxy.dialog.replica import cdr_progress_rank, is_dialog_tombstone
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.layout import ALL_CONTACTS, REMOVED
 from proxy.shm.words import get_u16, get_u64
@@ -55,11 +55,17 @@ def _binding(one: Binding) -> State:
 
 
 def _dialog(body: bytes) -> State:
-    version, owner = get_u64(body, AT_VERSION), get_u16(body, AT_OWNER)
-    rank = (get_u64(body, AT_CREATED), read_dialog_id(body), progress_rank(body), version, owner)
+    version, owner = get_u64(body, AT_VERSION), get_u16(body, AT_OWNER_NODE)
+    rank = (
+        get_u64(body, AT_CREATED),
+        read_dialog_id(body),
+        cdr_progress_rank(body),
+        version,
+        owner,
+    )
     return State(rank, is_dialog_tombstone(body), 0, version, owner)
 
 
 def _whole(body: bytes) -> State:
-    version, origin, flags, _, expires = HEAD.unpack_from(body)
+    version, origin, flags, _, expires = RECORD_HEADER_STRUCT.unpack_from(body)
     return State((version, origin), flags & TOMBSTONE != 0, expires, version, origin)

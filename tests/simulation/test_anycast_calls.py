@@ -14,7 +14,7 @@ import pytest
 
 from proxy.api.request import Policy, Request
 from proxy.dialog.decoded import decode
-from proxy.dialog.layout import AT_DUE, AT_STATE
+from proxy.dialog.layout import AT_NEXT_CHECK, AT_STATE
 from proxy.dialog.record import dialog_gauge_weight
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
@@ -69,7 +69,7 @@ class Node:
             ours, stamp = self.table.read_with_stamp(key)
             body = merge_peer_record(self.form, ours, theirs, (self.world.node, 0, 0, 0))
             if body is not None:
-                due, units = get_u32(body, AT_DUE), dialog_gauge_weight(body[AT_STATE])
+                due, units = get_u32(body, AT_NEXT_CHECK), dialog_gauge_weight(body[AT_STATE])
                 assert self.table.commit(key, stamp, body, due, units)
 
 

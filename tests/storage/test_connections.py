@@ -208,7 +208,7 @@ def test_registrations_and_calls_continue_during_database_outage(mariadb, tmp_pa
         mariadb.signal(signal.SIGCONT)
         assert run.wait_for_drain()
     assert run.failures == []
-    assert run.found["registered"] == 60
+    assert run.results["registered"] == 60
 
 
 # -- PostgreSQL behind PgBouncer in transaction pooling mode --------------------------------------

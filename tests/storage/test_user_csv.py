@@ -18,7 +18,7 @@ from proxy.errors import SipherdError
 from tests.storage.conftest import only_on
 from workers.cli.command_line import run_command
 from workers.provisioning.spreadsheet import Sheet, write_csv
-from workers.storage.subscribers import BULK_ROWS
+from workers.storage.subscribers import ROWS_PER_STATEMENT
 
 HEADER = "username,domain,password\n"
 PLAIN = f"{HEADER}alice,example.com,pä ss\n007,example.com,0123\n"
@@ -155,7 +155,7 @@ def test_database_error_in_a_late_row_rolls_everything_back(db, engine, rows):
     before = rows(USERS)
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE UNIQUE INDEX one_hash ON subscriber (ha1)")
-    users = "".join(f"user{number},{number:032}\n" for number in range(1, BULK_ROWS + 10))
+    users = "".join(f"user{number},{number:032}\n" for number in range(1, ROWS_PER_STATEMENT + 10))
     with pytest.raises(SipherdError):
         db.load(f"username,ha1\nalice,{'a' * 32}\n{users}last,{1:032}\n")
     assert rows(USERS) == before

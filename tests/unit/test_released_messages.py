@@ -120,12 +120,12 @@ def test_statistics_keep_their_names_and_columns() -> None:
     released = STATISTICS.read_text().split()
     assert list(counters.NAMES[: len(released)]) == released
     columns = [
-        measures.SENT_METHOD,
-        measures.RECEIVED_CODE,
-        measures.SENT_CODE,
+        measures.SENT_BY_METHOD_COLUMN,
+        measures.RECEIVED_BY_STATUS_COLUMN,
+        measures.SENT_BY_STATUS_COLUMN,
         measures.QUEUE_TIME_COLUMN,
     ]
-    first = measures.RECEIVED_METHOD
+    first = measures.RECEIVED_BY_METHOD_COLUMN
     assert " ".join(measures.METHODS + measures.MESSAGE_CLASSES) == (
         "ACK BYE CANCEL INFO INVITE MESSAGE NOTIFY OPTIONS PRACK PUBLISH REFER REGISTER SUBSCRIBE "
         "UPDATE other REGISTER INVITE OPTIONS other request response"

@@ -10,8 +10,9 @@ from workers.cli.command_line import run_command
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
 from workers.system.pure_python import select_compiled_or_source
 
-PANIC = "PanicException"  # raised by Rust extension modules when out of memory; not importable
-INTERRUPTED = 130  # shell convention for SIGINT
+# raised by Rust extension modules when out of memory; not importable
+RUST_PANIC_EXCEPTION_NAME = "PanicException"
+EXIT_INTERRUPTED = 130  # shell convention for SIGINT
 
 
 def main() -> None:
@@ -39,10 +40,10 @@ def main() -> None:
         _fail("sipherd: out of memory.")
     except KeyboardInterrupt:  # the normal way to end `health --watch`
         _roll_back_upgrade("it was interrupted")
-        _fail(status=INTERRUPTED)
+        _fail(status=EXIT_INTERRUPTED)
     except BaseException as error:
         _roll_back_upgrade(repr(error))
-        if isinstance(error, SystemError) or type(error).__name__ == PANIC:
+        if isinstance(error, SystemError) or type(error).__name__ == RUST_PANIC_EXCEPTION_NAME:
             _fail(f"sipherd: the Python interpreter failed, probably out of memory: {error}.")
         raise
 

@@ -18,13 +18,13 @@ import orjson
 
 from proxy.dialog.supersession import cdr_identity, cdr_rank
 from proxy.errors import SipherdError
-from workers.cli.cdr_reader import DAMAGE, FOREIGN_TEXT, CdrReader, Problem
+from workers.cli.cdr_reader import PROBLEM_DAMAGED_DATA, PROBLEM_NON_CDR_TEXT, CdrReader, Problem
 from workers.system.terminal_json import terminal_safe_json
 
 MAX_PROBLEMS_SHOWN: Final = 20  # per file
 STANDARD_INPUT: Final = "-"
 # Of equal ranks the longer line wins, because it has more fields filled in.
-BEST_CDRS: Final = """
+SELECT_BEST_CDRS_SQL: Final = """
     SELECT line, versions FROM (
         SELECT line, ended, call, count(*) OVER (PARTITION BY call) AS versions, row_number()
             OVER (PARTITION BY call ORDER BY rank DESC, length(line) DESC, line) AS place
@@ -39,9 +39,9 @@ class CdrMerger:
     def __init__(self, encoding: str | None, messages: TextIO) -> None:
         self._encoding = encoding
         self._messages = messages
-        self._read = 0
-        self._problems = 0  # in the current file
-        self._has_foreign_text = False
+        self._cdrs_read = 0
+        self._problem_count = 0  # in the current file
+        self._has_non_cdr_text = False
         self.is_complete = True  # False if a CDR may have been skipped
 
     def merge(self, files: list[str], output: BinaryIO) -> None:
@@ -52,17 +52,17 @@ class CdrMerger:
             for name in files:
                 database.executemany("INSERT INTO cdrs VALUES (?, ?, ?, ?)", self._read_rows(name))
             calls = superseded = 0
-            for line, versions in database.execute(BEST_CDRS):
+            for line, versions in database.execute(SELECT_BEST_CDRS_SQL):
                 output.write(line + b"\n")
                 calls += 1
                 superseded += versions - 1
         output.flush()
-        duplicates = self._read - calls - superseded
+        duplicates = self._cdrs_read - calls - superseded
         counts = f"{calls} calls, {duplicates} duplicate and {superseded} superseded CDRs"
-        print(f"{self._read} CDRs read: {counts}.", file=self._messages)
+        print(f"{self._cdrs_read} CDRs read: {counts}.", file=self._messages)
 
     def _read_rows(self, name: str) -> Iterator[tuple[str, int, float, bytes]]:
-        self._problems, self._has_foreign_text, before = 0, False, self._read
+        self._problem_count, self._has_non_cdr_text, before = 0, False, self._cdrs_read
         report = partial(self._report, name)
         try:
             with open(os.dup(0) if name == STANDARD_INPUT else name, "rb") as file:
@@ -70,23 +70,25 @@ class CdrMerger:
                     try:
                         line = terminal_safe_json(orjson.dumps(cdr))
                     except orjson.JSONEncodeError as error:
-                        report(Problem(0, f"invalid CDR {cdr['did']!a}: {error}", DAMAGE))
+                        report(
+                            Problem(0, f"invalid CDR {cdr['did']!a}: {error}", PROBLEM_DAMAGED_DATA)
+                        )
                         continue
-                    self._read += 1
+                    self._cdrs_read += 1
                     yield cdr_identity(cdr), cdr_rank(cdr), float(cdr.get("end") or 0), line
         except OSError as error:
             raise SipherdError(f"{name}: {error.strerror}") from None
-        if self._read == before and self._has_foreign_text:
-            report(Problem(0, "no CDR found; each CDR must be a JSON object", DAMAGE))
+        if self._cdrs_read == before and self._has_non_cdr_text:
+            report(Problem(0, "no CDR found; each CDR must be a JSON object", PROBLEM_DAMAGED_DATA))
 
     def _report(self, name: str, problem: Problem) -> None:
-        self.is_complete &= problem.kind != DAMAGE
-        self._has_foreign_text |= problem.kind == FOREIGN_TEXT
-        self._problems += 1
+        self.is_complete &= problem.kind != PROBLEM_DAMAGED_DATA
+        self._has_non_cdr_text |= problem.kind == PROBLEM_NON_CDR_TEXT
+        self._problem_count += 1
         where = f"{name}:{problem.line}" if problem.line else name
-        if self._problems <= MAX_PROBLEMS_SHOWN:
+        if self._problem_count <= MAX_PROBLEMS_SHOWN:
             print(f"{where}: {problem.text}.", file=self._messages)
-        elif self._problems == MAX_PROBLEMS_SHOWN + 1:
+        elif self._problem_count == MAX_PROBLEMS_SHOWN + 1:
             print(f"{name}: further problems are not shown.", file=self._messages)
 
 

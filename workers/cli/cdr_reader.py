@@ -21,8 +21,12 @@ DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
     b"BZh": bz2.open,
     b"\xfd7zXZ\0": lzma.open,
 }
-OTHER_FORMATS: Final = {b"\x28\xb5\x2f\xfd": "zstd", b"PK\3\4": "ZIP", b"\4\x22\x4d\x18": "LZ4"}
-TAR_MAGIC_AT: Final = 257
+UNSUPPORTED_FORMAT_MAGIC: Final = {
+    b"\x28\xb5\x2f\xfd": "zstd",
+    b"PK\3\4": "ZIP",
+    b"\4\x22\x4d\x18": "LZ4",
+}
+TAR_MAGIC_OFFSET: Final = 257
 # between CDRs: white space, the punctuation of a JSON array, BOMs of joined files, the zeros that a
 # power failure leaves, and the end-of-file character of DOS
 _SEPARATORS: Final = re.compile("[\\s,\\[\\]\ufeff\0\x1a]*")
@@ -31,9 +35,9 @@ _DECODER: Final = json.JSONDecoder(parse_constant=int)  # `int` rejects NaN and 
 
 
 # kinds of problem
-DAMAGE: Final = 0  # may hide a CDR
-TORN_LINE: Final = 1
-FOREIGN_TEXT: Final = 2
+PROBLEM_DAMAGED_DATA: Final = 0  # may hide a CDR
+PROBLEM_TRUNCATED_LINE: Final = 1
+PROBLEM_NON_CDR_TEXT: Final = 2
 
 
 class Problem(NamedTuple):
@@ -61,27 +65,31 @@ class CdrReader:
         self._chunks = self._read_text(file, encoding)
         self._report = report
         self._text = ""
-        self._at = 0
+        self._read_position = 0
         self._line = 1  # of the start of `_text`
         self._is_at_end = False
 
     def __iter__(self) -> Iterator[CdrFields]:
         skipped, skipped_line = "", 0
         while self._skip_separators():
-            start, cdr = self._at, self._decode_object()
+            start, cdr = self._read_position, self._decode_object()
             if cdr is None:
                 skipped_line = skipped_line if skipped else self._line_at(start)
                 following = self._text.find("{", start + 1)
-                self._at = len(self._text) if following < 0 else following
-                skipped = (skipped + self._text[start : self._at])[:MAX_CDR_CHARS]
+                self._read_position = len(self._text) if following < 0 else following
+                skipped = (skipped + self._text[start : self._read_position])[:MAX_CDR_CHARS]
                 continue
             if skipped:
                 self._on_skipped(skipped_line, skipped, False)
                 skipped = ""
-            if self._text.isascii() or not _UNDECODABLE.search(self._text, start, self._at):
+            if self._text.isascii() or not _UNDECODABLE.search(
+                self._text, start, self._read_position
+            ):
                 yield cdr
             else:
-                self._report(Problem(self._line_at(start), "not UTF-8; use --encoding", DAMAGE))
+                self._report(
+                    Problem(self._line_at(start), "not UTF-8; use --encoding", PROBLEM_DAMAGED_DATA)
+                )
         if skipped:
             self._on_skipped(skipped_line, skipped, True)
 
@@ -89,36 +97,39 @@ class CdrReader:
         shown = ascii(text.splitlines()[0][:40])
         if is_last and text.startswith("{") and "\n" not in text and not _is_json(text):
             # The server writes that CDR again, and removes the line unless the file was rotated.
-            self._report(Problem(line, "incomplete last line skipped", TORN_LINE))
+            self._report(Problem(line, "incomplete last line skipped", PROBLEM_TRUNCATED_LINE))
         elif '"' in text or "{" in text:
             reason = "no did, or an end that is no number" if _is_json(text) else "invalid JSON"
-            self._report(Problem(line, f"not a CDR ({reason}): {shown}", DAMAGE))
+            self._report(Problem(line, f"not a CDR ({reason}): {shown}", PROBLEM_DAMAGED_DATA))
         else:
-            self._report(Problem(line, f"text skipped: {shown}", FOREIGN_TEXT))
+            self._report(Problem(line, f"text skipped: {shown}", PROBLEM_NON_CDR_TEXT))
 
     def _decode_object(self) -> CdrFields | None:
         """Return the CDR at the read position and advance past it; None if there is none."""
         try:
-            value, end = _DECODER.raw_decode(self._text, self._at)
+            value, end = _DECODER.raw_decode(self._text, self._read_position)
         except (ValueError, RecursionError):
             return None
         if not is_cdr(value):
             return None
-        self._at = end
+        self._read_position = end
         return dict(value)
 
     def _skip_separators(self) -> bool:
         """Advance to the next text, with a whole CDR buffered; return False at the end."""
         while True:
-            while not self._is_at_end and len(self._text) - self._at < MAX_CDR_CHARS:
+            while not self._is_at_end and len(self._text) - self._read_position < MAX_CDR_CHARS:
                 chunk = next(self._chunks, None)
-                self._line = self._line_at(self._at)
-                self._text, self._at = self._text[self._at :] + (chunk or ""), 0
+                self._line = self._line_at(self._read_position)
+                self._text, self._read_position = (
+                    self._text[self._read_position :] + (chunk or ""),
+                    0,
+                )
                 self._is_at_end = chunk is None
-            found = _SEPARATORS.match(self._text, self._at)
-            if found is None or found.end() == self._at:
-                return self._at < len(self._text)
-            self._at = found.end()
+            found = _SEPARATORS.match(self._text, self._read_position)
+            if found is None or found.end() == self._read_position:
+                return self._read_position < len(self._text)
+            self._read_position = found.end()
 
     def _line_at(self, position: int) -> int:
         return self._line + self._text.count("\n", 0, position)
@@ -136,7 +147,11 @@ class CdrReader:
         except (OSError, EOFError, UnicodeError, zlib.error, lzma.LZMAError) as error:
             reason = getattr(error, "strerror", None) or error
             self._report(
-                Problem(self._line_at(len(self._text)), f"unreadable from here: {reason}", DAMAGE)
+                Problem(
+                    self._line_at(len(self._text)),
+                    f"unreadable from here: {reason}",
+                    PROBLEM_DAMAGED_DATA,
+                )
             )
 
     def _decompress(self, file: io.BufferedReader) -> io.BufferedReader | None:
@@ -144,9 +159,13 @@ class CdrReader:
         head = file.peek(8)
         opener = next((how for magic, how in DECOMPRESSORS.items() if head.startswith(magic)), None)
         stream: io.BufferedReader = file if opener is None else opener(file)
-        head = stream.peek(TAR_MAGIC_AT + 5)
-        name = next((name for magic, name in OTHER_FORMATS.items() if head.startswith(magic)), "")
-        if name or head.startswith(b"ustar", TAR_MAGIC_AT):
-            self._report(Problem(1, f"a {name or 'tar'} file; unpack it first", DAMAGE))
+        head = stream.peek(TAR_MAGIC_OFFSET + 5)
+        name = next(
+            (name for magic, name in UNSUPPORTED_FORMAT_MAGIC.items() if head.startswith(magic)), ""
+        )
+        if name or head.startswith(b"ustar", TAR_MAGIC_OFFSET):
+            self._report(
+                Problem(1, f"a {name or 'tar'} file; unpack it first", PROBLEM_DAMAGED_DATA)
+            )
             return None
         return stream

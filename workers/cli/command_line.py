@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 Work = TypeVar("Work", bound=Callable[..., int | None])
 EXIT_USAGE: Final = 2  # same exit status as argparse
 MAX_SINGLE_DROPS: Final = 20  # an import of more users clears the whole credential cache
-COLUMNS: Final = 78  # help width; querying the terminal needs a module that is slow to import
-GROUPS: Final = {
+HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that is slow to import
+COMMAND_GROUP_HELP: Final = {
     "table": "Inspect shared table files.",
     "db": "Manage databases and users.",
     "cdr": "Process CDR files.",
@@ -68,14 +68,14 @@ def declare_argument(*names: str, **how: Any) -> SubcommandArgument:
     return SubcommandArgument(names, how)
 
 
-CONFIG: Final = declare_argument(
+CONFIG_ARGUMENT: Final = declare_argument(
     *("-c", "--config"),
     type=Path,
     metavar="FILE",
     default=DEFAULT_FILE,
     help="configuration file (default: %(default)s)",
 )
-USER: Final = declare_argument("user", help="USER@DOMAIN, or USER in the first domain")
+USER_ARGUMENT: Final = declare_argument("user", help="USER@DOMAIN, or USER in the first domain")
 
 
 class PrintVersionAction(Action):
@@ -89,11 +89,11 @@ class PrintVersionAction(Action):
         parser.exit()
 
 
-def run_command(words: list[str]) -> int | None:
+def run_command(argv: list[str]) -> int | None:
     """Parse the command line, run the subcommand and return its exit status."""
     # a parser for one command is faster to build
-    wanted = [each for each in COMMANDS if [each.name] == words[:1]]
-    given, rest = _parser(wanted or COMMANDS).parse_known_args(words)
+    wanted = [each for each in COMMANDS if [each.name] == argv[:1]]
+    given, rest = _parser(wanted or COMMANDS).parse_known_args(argv)
     values = vars(given)
     parser: ArgumentParser = values.pop("parser")
     work: Callable[..., int | None] | None = values.pop("work", None)
@@ -125,7 +125,7 @@ def _parser(commands: list[Subcommand]) -> ArgumentParser:
     for each in commands:
         group, _, name = each.name.rpartition(" ")
         if group not in groups:
-            about = GROUPS[group]
+            about = COMMAND_GROUP_HELP[group]
             parser = _make_parser(groups[""].add_parser, about, name=group, help=about)
             groups[group] = parser.add_subparsers(title="commands", metavar="COMMAND")
         about = each.handler.__doc__ or ""
@@ -142,38 +142,40 @@ def _parser(commands: list[Subcommand]) -> ArgumentParser:
     return top
 
 
-def _make_parser(make: Callable[..., ArgumentParser], about: str, **more: Any) -> ArgumentParser:
-    shape = partial(HelpFormatter, max_help_position=30, width=COLUMNS)
-    parser = make(
-        description=about, formatter_class=shape, add_help=False, allow_abbrev=False, **more
+def _make_parser(
+    parser_factory: Callable[..., ArgumentParser], description: str, **more: Any
+) -> ArgumentParser:
+    shape = partial(HelpFormatter, max_help_position=30, width=HELP_WIDTH)
+    parser = parser_factory(
+        description=description, formatter_class=shape, add_help=False, allow_abbrev=False, **more
     )
     parser.add_argument("--help", action="help", default=SUPPRESS, help="show this help and exit")
     parser.set_defaults(parser=parser)
     return parser
 
 
-@command("run", CONFIG)
+@command("run", CONFIG_ARGUMENT)
 def run(config: Path) -> None:
     """Run the server in the foreground."""
     quick_commands.run(config)
 
 
-@command("stop", CONFIG)
+@command("stop", CONFIG_ARGUMENT)
 def stop(config: Path) -> int:
     """Stop the server and wait for it to exit. A frozen server is killed."""
     return quick_commands.stop(config)
 
 
-@command("reload", CONFIG)
+@command("reload", CONFIG_ARGUMENT)
 def reload(config: Path) -> int:
     """Reload the configuration and the policy. Exit status 1 if the reload is rejected."""
     return quick_commands.reload(config)
 
 
-@command("check", CONFIG)
+@command("check", CONFIG_ARGUMENT)
 def check(config: Path) -> None:
     """Check the configuration and the policy. Errors are printed, with exit status 1."""
-    settings = _load(config)
+    settings = _load_config_file(config)
     from workers.settings.policy_script import compile_script, run_script
     from workers.settings.script_lint import lint_script, script_config_warnings
 
@@ -272,7 +274,7 @@ def convert(script: Path, folder: Path, names: list[str], compare: str | None) -
     return convert_script(script, folder, names, compare)
 
 
-@command("ctl", CONFIG, words="METHOD [VALUE ...]")
+@command("ctl", CONFIG_ARGUMENT, words="METHOD [VALUE ...]")
 def ctl(config: Path, words: list[str]) -> int:
     """Send a management command to the running server.
 
@@ -288,7 +290,7 @@ def ctl(config: Path, words: list[str]) -> int:
 
 @command(
     "health",
-    CONFIG,
+    CONFIG_ARGUMENT,
     declare_argument(
         "--watch", action="store_true", help="keep running and print a line for each change"
     ),
@@ -302,13 +304,13 @@ def health(config: Path, watch: bool) -> int:
     return quick_commands.health(config, watch)
 
 
-@command("pid", CONFIG)
+@command("pid", CONFIG_ARGUMENT)
 def pid(config: Path) -> int:
     """Print the PID of the supervisor. Exit status 3 if no server is running."""
     return quick_commands.pid(config)
 
 
-@command("db create", CONFIG)
+@command("db create", CONFIG_ARGUMENT)
 def db_create(config: Path) -> None:
     """Create missing tables in each database of [storage] urls."""
     from workers.storage import setup
@@ -316,7 +318,7 @@ def db_create(config: Path) -> None:
     _run_on_each_database(config, setup.create_tables)
 
 
-@command("db upgrade", CONFIG)
+@command("db upgrade", CONFIG_ARGUMENT)
 def db_upgrade(config: Path) -> None:
     """Add missing tables and columns, and update the table versions."""
     from workers.storage import setup
@@ -324,7 +326,7 @@ def db_upgrade(config: Path) -> None:
     _run_on_each_database(config, setup.upgrade_tables)
 
 
-@command("db check", CONFIG)
+@command("db check", CONFIG_ARGUMENT)
 def db_check(config: Path) -> None:
     """Report schema problems, invalid rows and differences from OpenSIPS' behaviour.
 
@@ -334,7 +336,7 @@ def db_check(config: Path) -> None:
     from workers.storage.gateway_tables import describe_invalid_rows
     from workers.storage.opensips_differences import find_opensips_differences
 
-    settings = _load(config)
+    settings = _load_config_file(config)
     for number, url in enumerate(settings.storage.urls):
         for sentence in setup.describe_schema(url):
             print(f"database {number}: {sentence}.")
@@ -352,12 +354,12 @@ def db_check(config: Path) -> None:
         raise SystemExit(1)
 
 
-@command("db add-user", USER, CONFIG)
+@command("db add-user", USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_add_user(user: str, config: Path) -> None:
     """Add a user or change a password. The password is prompted for, or read from stdin."""
     from workers.storage import subscribers
 
-    settings = _load(config)
+    settings = _load_config_file(config)
     name, domain = subscribers.parse_user_at_domain(user, subscribers.own_domains(settings))
     password = _read_password()
     realm = settings.auth.realm or domain
@@ -373,12 +375,12 @@ def db_add_user(user: str, config: Path) -> None:
             _notify_server(config, "auth_drop", {"user": name, "realm": domain})
 
 
-@command("db remove-user", USER, CONFIG)
+@command("db remove-user", USER_ARGUMENT, CONFIG_ARGUMENT)
 def db_remove_user(user: str, config: Path) -> None:
     """Remove a user, including aliases and registrations. Exit status 1 if not found."""
     from workers.storage import subscribers
 
-    settings = _load(config)
+    settings = _load_config_file(config)
     name, domain = subscribers.parse_user_at_domain(user, subscribers.own_domains(settings))
     _first_sql_url(settings)
     is_found = False
@@ -394,12 +396,12 @@ def db_remove_user(user: str, config: Path) -> None:
             _notify_server(config, "ul_rm", {"table_name": "location", "aor": f"{name}@{domain}"})
 
 
-@command("db users", CONFIG)
+@command("db users", CONFIG_ARGUMENT)
 def db_users(config: Path) -> None:
     """List the users, one per line."""
     from workers.storage import subscribers
 
-    for user in subscribers.list_subscribers(_first_sql_url(_load(config))):
+    for user in subscribers.list_subscribers(_first_sql_url(_load_config_file(config))):
         print(user)
 
 
@@ -409,7 +411,7 @@ def db_users(config: Path) -> None:
     declare_argument(
         "--encoding", metavar="NAME", help="the file's encoding, if not UTF-8 or UTF-16"
     ),
-    CONFIG,
+    CONFIG_ARGUMENT,
 )
 def db_import(file: str, encoding: str | None, config: Path) -> None:
     """Add users and change passwords from a CSV file.
@@ -419,7 +421,7 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
     from workers.provisioning.user_csv import UserImport
     from workers.storage.subscribers import WriteOutcome
 
-    settings = _load(config)
+    settings = _load_config_file(config)
     _first_sql_url(settings)
     data = sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()
     try:
@@ -446,16 +448,16 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
             _notify_server(config, "auth_drop", params)
 
 
-@command("db export", CONFIG)
+@command("db export", CONFIG_ARGUMENT)
 def db_export(config: Path) -> None:
     """Write the users and their password hashes to standard output as CSV."""
     from workers.provisioning.user_csv import export_users
 
-    settings = _load(config)
+    settings = _load_config_file(config)
     print(export_users(_first_sql_url(settings), settings), end="")
 
 
-def _load(config: Path) -> Config:
+def _load_config_file(config: Path) -> Config:
     from workers.settings.file import load_config
 
     return load_config(config)
@@ -498,10 +500,10 @@ def _notify_server(config: Path, method: str, params: dict[str, str]) -> None:
         send_command(runtime_dir(config), method, params)
 
 
-@command("db rows", CONFIG)
+@command("db rows", CONFIG_ARGUMENT)
 def db_rows(config: Path) -> None:
     """List users, domains, addresses and gateways as input for `db diff` on another node."""
-    for line in _list_provisioned_rows(_load(config)):
+    for line in _list_provisioned_rows(_load_config_file(config)):
         print(line)
 
 
@@ -513,7 +515,7 @@ def db_rows(config: Path) -> None:
         type=Path,
         help="output of `sipherd db rows` on the other node (default: stdin)",
     ),
-    CONFIG,
+    CONFIG_ARGUMENT,
 )
 def db_diff(file: Path | None, config: Path) -> None:
     """Compare the database with that of another node.
@@ -526,7 +528,7 @@ def db_diff(file: Path | None, config: Path) -> None:
         raise SipherdError(setup.HOW_TO_COMPARE)
     there = setup.parse_record_listing((read_text(file) if file else sys.stdin.read()).split("\n"))
     found = setup.diff_record_listings(
-        setup.parse_record_listing(_list_provisioned_rows(_load(config))), there
+        setup.parse_record_listing(_list_provisioned_rows(_load_config_file(config))), there
     )
     for sentence in found or ["no differences"]:
         print(f"{sentence}.")
@@ -560,7 +562,7 @@ def _first_sql_url(config: Config) -> str:
 def _run_on_each_database(config: Path, work: Callable[[str], list[str]]) -> int:
     """Run `work` on each database, print its messages and return how many there were."""
     said = 0
-    for number, url in enumerate(_load(config).storage.urls):
+    for number, url in enumerate(_load_config_file(config).storage.urls):
         sentences = work(url)
         for sentence in sentences or ["nothing to do"]:
             print(f"database {number}: {sentence}.")
@@ -590,7 +592,7 @@ def cdr_merge(files: list[str], encoding: str | None) -> int:
 @command(
     "table check",
     declare_argument("file", nargs="?", type=Path, help="table file (default: the location table)"),
-    CONFIG,
+    CONFIG_ARGUMENT,
 )
 def table_check(file: Path | None, config: Path) -> None:
     """Verify a table file and print a summary. Exit status 1 if it has errors."""

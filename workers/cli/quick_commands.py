@@ -118,14 +118,14 @@ def ctl(config: Path, method: str, params: list[str]) -> int:
         from workers.cli.readable_values import make_readable
 
         result = make_readable(answer["result"])
-        columns = os.get_terminal_size(1).columns or COLUMNS
-        if method in DUMPS:
+        columns = os.get_terminal_size(1).columns or DEFAULT_TERMINAL_WIDTH
+        if method in UL_DUMP_COMMANDS:
             result = fit_rows_to_width(flatten_ul_dump(result), columns)
         elif method == "phone_list":
             result["Phones"] = fit_rows_to_width(result["Phones"], columns - len(INDENT))
         print(*format_result_lines(result), sep="\n")
     else:
-        print(_indented(answer["result"]))
+        print(_format_indented_json(answer["result"]))
     return 0
 
 
@@ -141,9 +141,12 @@ def _help(subject: str) -> int:
         return ExitStatus.FAILED
     if os.isatty(1):
         format_lines = format_help_lines if subject else format_help_by_topic
-        print(*format_lines(texts, os.get_terminal_size(1).columns or COLUMNS), sep="\n")
+        print(
+            *format_lines(texts, os.get_terminal_size(1).columns or DEFAULT_TERMINAL_WIDTH),
+            sep="\n",
+        )
     else:
-        print(_indented(texts))
+        print(_format_indented_json(texts))
     return 0
 
 
@@ -155,16 +158,18 @@ def format_help_by_topic(texts: dict[str, str], width: int) -> Iterator[str]:
         if number:
             yield ""
         yield f"{topic}:"
-        yield from format_help_lines({GAP + name: texts[name] for name in names}, width)
+        yield from format_help_lines({COLUMN_GAP + name: texts[name] for name in names}, width)
 
 
 def format_help_lines(texts: dict[str, str], width: int) -> Iterator[str]:
     """Yield lines that show each text next to its name, wrapped to `width`."""
     from textwrap import wrap
 
-    margin = max(map(len, texts)) + len(GAP)
+    margin = max(map(len, texts)) + len(COLUMN_GAP)
     for name, text in texts.items():
-        for line in wrap(text, max(width - margin, COLUMNS // 4), break_long_words=False):
+        for line in wrap(
+            text, max(width - margin, DEFAULT_TERMINAL_WIDTH // 4), break_long_words=False
+        ):
             yield f"{name:{margin}}{line}"
             name = ""
 
@@ -174,35 +179,35 @@ def _print_error(error: dict[str, Any]) -> None:
         advice = error.get("data", "")
         print(f"sipherd: {str(error['message']).removesuffix('.')}. {advice}", file=sys.stderr)
     else:
-        text = json.dumps({"error": error}, ensure_ascii=not _is_utf8())
+        text = json.dumps({"error": error}, ensure_ascii=not _is_stdout_utf8())
         print(terminal_safe_json(text.encode()).decode(), file=sys.stderr)
 
 
-def _indented(value: Any) -> str:
+def _format_indented_json(value: Any) -> str:
     """Format a value as indented JSON, escaping non-ASCII unless stdout is UTF-8."""
-    if not _is_utf8():
+    if not _is_stdout_utf8():
         return json.dumps(value, indent=2)
     import orjson  # 20 times faster for thousands of gateways
 
     return terminal_safe_json(orjson.dumps(value, option=orjson.OPT_INDENT_2)).decode()
 
 
-def _is_utf8() -> bool:
+def _is_stdout_utf8() -> bool:
     return sys.stdout.encoding == "utf-8"
 
 
-_NAMED = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
+_KEY_VALUE_PARAM = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
 
 
 def parse_params(words: list[str]) -> list[Any] | dict[str, Any]:
     """Parse command parameters: `key=value` words into a dict, positional values into a list."""
-    named = [_NAMED.fullmatch(word) for word in words]
+    named = [_KEY_VALUE_PARAM.fullmatch(word) for word in words]
     if not all(named):
-        return [_value(word) for word in words]
+        return [_parse_param_value(word) for word in words]
     params: dict[str, Any] = {}
     for match in named:
         assert match is not None
-        key, value = match[1], _value(match[2])
+        key, value = match[1], _parse_param_value(match[2])
         if key in params:
             held = params[key]
             params[key] = [*held, value] if isinstance(held, list) else [held, value]
@@ -211,7 +216,7 @@ def parse_params(words: list[str]) -> list[Any] | dict[str, Any]:
     return params
 
 
-def _value(text: str) -> Any:
+def _parse_param_value(text: str) -> Any:
     """Parse a word as a JSON list or object if it is one; otherwise return it unchanged."""
     if text[:1] in {"[", "{"}:
         try:
@@ -221,8 +226,8 @@ def _value(text: str) -> Any:
     return text
 
 
-DUMPS: Final = ("ul_dump", "usrloc:dump")
-COLUMNS: Final = 80  # fallback if the terminal reports no width
+UL_DUMP_COMMANDS: Final = ("ul_dump", "usrloc:dump")
+DEFAULT_TERMINAL_WIDTH: Final = 80  # fallback if the terminal reports no width
 ELLIPSIS: Final = ".."
 Rows = list[dict[str, Any]]
 
@@ -250,19 +255,26 @@ def flatten_ul_dump(dump: dict[str, Any]) -> Rows:
 def fit_rows_to_width(rows: Rows, width: int) -> Rows:
     """Truncate the widest columns of `rows` until a line fits into `width`."""
     names = list(rows[0]) if rows else []
-    sizes = {name: max(len(_cell(each[name])) for each in (*rows, {name: name})) for name in names}
-    while sum(sizes.values()) + len(GAP) * (len(names) - 1) > width > len(ELLIPSIS) * len(names):
+    sizes = {
+        name: max(len(_format_table_cell(each[name])) for each in (*rows, {name: name}))
+        for name in names
+    }
+    while (
+        sum(sizes.values()) + len(COLUMN_GAP) * (len(names) - 1)
+        > width
+        > len(ELLIPSIS) * len(names)
+    ):
         sizes[max(names, key=lambda name: sizes[name])] -= 1
-    return [{name: _cut(each[name], sizes[name]) for name in names} for each in rows]
+    return [{name: _truncate(each[name], sizes[name]) for name in names} for each in rows]
 
 
-def _cut(value: Any, size: int) -> Any:
-    text = _cell(value)
+def _truncate(value: Any, size: int) -> Any:
+    text = _format_table_cell(value)
     return value if len(text) <= size else text[: size - len(ELLIPSIS)] + ELLIPSIS
 
 
-NUMBERS: Final = (int, float, type(None))
-GAP: Final = "  "
+NUMERIC_TYPES: Final = (int, float, type(None))
+COLUMN_GAP: Final = "  "
 INDENT: Final = "    "
 EMPTY_CELL: Final = "-"
 
@@ -274,14 +286,14 @@ def format_result_lines(value: Any, indent: str = "") -> Iterator[str]:
     elif isinstance(value, dict):
         yield from _lines_of_fields(value, indent)
     elif not isinstance(value, list):
-        yield indent + _cell(value)
+        yield indent + _format_table_cell(value)
     elif not all(isinstance(each, dict) for each in value):
         for each in value:
             yield from format_result_lines(each, indent)
     elif all(_is_single_line(cell) for each in value for cell in each.values()):
         names = list(dict.fromkeys(name for each in value for name in each))
         rows = [[each.get(name) for name in names] for each in value]
-        yield from _columns([names, *rows], indent)
+        yield from _format_table_lines([names, *rows], indent)
     else:
         for number, each in enumerate(value):
             if number:
@@ -292,14 +304,15 @@ def format_result_lines(value: Any, indent: str = "") -> Iterator[str]:
 def _lines_of_fields(fields: dict[str, Any], indent: str) -> Iterator[str]:
     """Yield one-line fields as two columns, then each nested field below its name."""
     plain = [(name, value) for name, value in fields.items() if _is_single_line(value)]
-    width = max((len(_cell(name)) for name, _ in plain), default=0)
+    width = max((len(_format_table_cell(name)) for name, _ in plain), default=0)
     for name, value in plain:
-        yield f"{indent}{_cell(name).ljust(width)}{GAP}{_cell(value)}"
+        label = _format_table_cell(name).ljust(width)
+        yield f"{indent}{label}{COLUMN_GAP}{_format_table_cell(value)}"
     for name, value in fields.items():
         if len(fields) == 1 and not plain:
             yield from format_result_lines(value, indent)
         elif not _is_single_line(value):
-            yield f"{indent}{_cell(name)}:"
+            yield f"{indent}{_format_table_cell(name)}:"
             yield from format_result_lines(value, indent + INDENT)
 
 
@@ -310,23 +323,23 @@ def _is_single_line(value: Any) -> bool:
     return not isinstance(value, dict) or not value
 
 
-def _columns(rows: list[list[Any]], indent: str) -> Iterator[str]:
+def _format_table_lines(rows: list[list[Any]], indent: str) -> Iterator[str]:
     """Yield aligned table lines; below the header, numbers are right-aligned and text left."""
     columns = []
     for cells in zip(*rows, strict=True):
-        texts = [_cell(each) for each in cells]
+        texts = [_format_table_cell(each) for each in cells]
         width = max(map(len, texts))
-        is_number = all(type(each) in NUMBERS for each in cells[1:])
+        is_number = all(type(each) in NUMERIC_TYPES for each in cells[1:])
         columns.append([each.rjust(width) if is_number else each.ljust(width) for each in texts])
     for line in zip(*columns, strict=True):
-        yield (indent + GAP.join(line)).rstrip()
+        yield (indent + COLUMN_GAP.join(line)).rstrip()
 
 
-def _cell(value: Any) -> str:
+def _format_table_cell(value: Any) -> str:
     """Format a value as one line, with terminal control characters escaped."""
     if isinstance(value, bool):
         return "yes" if value else "no"
     if isinstance(value, list | dict):
-        return ", ".join(map(_cell, value)) or EMPTY_CELL
+        return ", ".join(map(_format_table_cell, value)) or EMPTY_CELL
     text = EMPTY_CELL if value is None or value == "" else str(value)
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)

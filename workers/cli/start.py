@@ -34,7 +34,7 @@ from workers.supervisor.upgrade_restore import (
 )
 from workers.supervisor.upgrade_state import UpgradeState
 from workers.system import priority
-from workers.system.pure_python import PURE, is_compiled
+from workers.system.pure_python import PURE_PYTHON_ENV_VAR, is_compiled
 from workers.system.version import FOLDER, VERSION
 
 
@@ -60,7 +60,9 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
     signals.block_signals()
     manager = SystemdNotifier.from_environment(os.environ)
     if HANDOVER_ENV_VAR not in os.environ:
-        return _supervise(_open(config, manager), create_initial_slots(specs, config.listen.udp))
+        return _supervise(
+            _open_resources(config, manager), create_initial_slots(specs, config.listen.udp)
+        )
     for spec in specs:
         # import now, while a failure can still roll back to the previous version
         spec.import_target()
@@ -81,7 +83,7 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
     return _supervise(resources, family)
 
 
-def _open(config: Config, manager: SystemdNotifier) -> SupervisorResources:
+def _open_resources(config: Config, manager: SystemdNotifier) -> SupervisorResources:
     try:
         log_output = LogOutput.open(config)
         return SupervisorResources.open(config, log_output, manager, take_systemd_fds(os.environ))
@@ -149,7 +151,7 @@ def roll_back_upgrade(reason: str, environment: Mapping[str, str] = {}) -> NoRet
 
 def require_compiled_modules(config: Config) -> None:
     """Raise an error if the compiled modules are missing and pure Python is not allowed."""
-    if not (config.workers.pure or PURE in os.environ or is_compiled()):
+    if not (config.workers.pure or PURE_PYTHON_ENV_VAR in os.environ or is_compiled()):
         raise SipherdError(
             f"the compiled modules are missing under {sys.prefix}: build them with ./run or "
             "`pip install -e .`, or set [workers] pure = true to run as plain Python (slow)."

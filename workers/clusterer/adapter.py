@@ -30,12 +30,16 @@ class ReplicationAdapter:
         return payload
 
     def commit(self, key: bytes, stamp: int, payload: bytes | None, body: bytes) -> bool:
-        """Write a replicated `body` to the table, replacing the stored `payload`.
+        """Write a record received from a peer to the table; return False on a write conflict.
 
-        `stamp` identifies the version that was read (see `SharedHashTable.commit`). Return False on
-        a commit conflict. `TableFull` and `LockTimeout` leave the record unchanged.
+        `body` is the new record and `payload` the stored one that it replaces. `stamp` identifies
+        the version that was read (see `SharedHashTable.commit`). `TableFull` and `LockTimeout`
+        leave the record unchanged.
         """
         raise NotImplementedError
 
     def on_combined(self, key: bytes, ours: bytes, theirs: bytes) -> None:
-        """Handle a committed merge whose result has parts of both the local and a peer's record."""
+        """Hook called after a peer's record was merged with the local one and stored.
+
+        It is only called if the result contains parts of both records.
+        """

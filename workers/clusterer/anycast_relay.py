@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from proxy.cluster.messages import FrameKind
 from proxy.constants import INTERNAL_LISTENER
 from proxy.limits.counters import INBOX_FULL
-from proxy.shm.inbox import FULL, WAKE
+from proxy.shm.inbox import FULL, QUEUED_NEEDS_WAKEUP
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.clusterer.nodes import reachable_links
 from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM, AnycastDatagram
@@ -35,17 +35,17 @@ class AnycastRelay:
         cluster.register_frame_handler(FrameKind.COPY, self._on_copy_frame)
 
     def _on_relayed_frame(self, _link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
-        self._deliver(AnycastDatagram.decode(frame.body))
+        self._deliver_to_local_worker(AnycastDatagram.decode(frame.body))
 
     def _on_copy_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
-        told = bytes((ANYCAST_COPY,)) + link.peer.to_bytes(2, "little") + frame.body
+        message = bytes((ANYCAST_COPY,)) + link.peer.to_bytes(2, "little") + frame.body
         # any worker may receive its CANCEL or a retransmission
         if frame.body.startswith(b"INVITE "):
-            places = self._child.tables.places.active_slots()
+            worker_indexes = self._child.tables.places.active_slots()
         else:
-            places = [self._owner(frame.body)]
-        for place in places:
-            self._push_to_worker(place, INTERNAL_LISTENER, b"", told)
+            worker_indexes = [self._call_owner_index(frame.body)]
+        for place in worker_indexes:
+            self._push_to_worker(place, INTERNAL_LISTENER, b"", message)
 
     def send(self, message: bytes) -> None:
         """Relay a worker's message to a peer, or deliver it locally if that peer is unreachable."""
@@ -53,28 +53,30 @@ class AnycastRelay:
             for cluster, link in reachable_links(self._clusters.values()):
                 cluster.wire.send_frame(link, FrameKind.COPY, 0, message[1:])
         elif message[0] == ANYCAST_DATAGRAM:
-            self._send_to(int.from_bytes(message[1:3], "little"), message[3:])
+            self._send_to_node(int.from_bytes(message[1:3], "little"), message[3:])
 
-    def _send_to(self, node: int, body: bytes) -> None:
+    def _send_to_node(self, node: int, body: bytes) -> None:
         for cluster in self._clusters.values():
             link = cluster.links.get(node)
             if link is not None and link.next_hop:
                 cluster.wire.send_frame(link, FrameKind.STRAY, 0, body)
                 return
-        self._deliver(AnycastDatagram.decode(body))
+        self._deliver_to_local_worker(AnycastDatagram.decode(body))
 
-    def _deliver(self, stray: AnycastDatagram) -> None:
+    def _deliver_to_local_worker(self, datagram: AnycastDatagram) -> None:
         # otherwise the nodes have different listeners
-        if stray.listener < len(self._child.listeners):
-            self._push_to_worker(self._owner(stray.data), *stray)
+        if datagram.listener < len(self._child.listeners):
+            self._push_to_worker(self._call_owner_index(datagram.data), *datagram)
 
-    def _owner(self, data: bytes) -> int:
+    def _call_owner_index(self, data: bytes) -> int:
         return find_call_owner(self._child, datagram_call_id_hash(data))
 
-    def _push_to_worker(self, place: int, listener: int, sockaddr: bytes, data: bytes) -> None:
+    def _push_to_worker(
+        self, worker_index: int, listener: int, sockaddr: bytes, data: bytes
+    ) -> None:
         """Put a message into a worker's inbox; if that is full, drop it as a full socket would."""
-        outcome = get_worker_inbox(self._child, place).push(listener, sockaddr, 0, data)
+        outcome = get_worker_inbox(self._child, worker_index).push(listener, sockaddr, 0, data)
         if outcome == FULL:
             self._counters.add(INBOX_FULL)
-        elif outcome == WAKE:
-            signal_eventfd(self._child.inbox_eventfds[place])
+        elif outcome == QUEUED_NEEDS_WAKEUP:
+            signal_eventfd(self._child.inbox_eventfds[worker_index])

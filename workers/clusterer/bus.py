@@ -32,14 +32,14 @@ MAX_RECONNECT_MS: Final = 200  # short, so that a returning node is connected at
 # Connect timeout. TCP's own backoff doubles up to minutes, which would hide that a link has
 # recovered.
 CONNECT_TIMEOUT_MS: Final = 500
-UNACKNOWLEDGED_MS: Final = 3_000  # a connection is dead if data stays unacknowledged this long
-HANDSHAKE_MS: Final = 3_000  # a connection that has not authenticated by then is closed
-KEEPALIVE: Final = (10, 3, 3)  # idle seconds, probe interval in seconds, probe count
-BACKLOG: Final = 128
+TCP_ACK_TIMEOUT_MS: Final = 3_000  # a connection is dead if data stays unacknowledged this long
+HANDSHAKE_TIMEOUT_MS: Final = 3_000  # a connection that has not authenticated by then is closed
+TCP_KEEPALIVE_OPTIONS: Final = (10, 3, 3)  # idle seconds, probe interval in seconds, probe count
+LISTEN_BACKLOG: Final = 128
 CLOSE_LINGER_MS: Final = 200
 MAX_LOGGED_REJECTIONS: Final = 16
 REOPEN_AFTER_MS: Final = 2_000
-NOT_YET_TIMED: Final = -1
+FAILURE_TIME_UNSET: Final = -1
 MONITORED_EVENTS: Final = (
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
     | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
@@ -51,9 +51,9 @@ Socket = zmq.Socket[bytes]
 
 ZAP_ENDPOINT: Final = "inproc://zeromq.zap.01"
 ZAP_DOMAIN: Final = "sipherd"
-CURVE: Final = b"CURVE"
-NULL: Final = b"NULL"
-_VERSION: Final = b"1.0"
+CURVE_MECHANISM: Final = b"CURVE"
+NULL_MECHANISM: Final = b"NULL"
+_ZAP_VERSION: Final = b"1.0"
 ZAP_REJECTION: Final = [b"400", b"not on the list"]
 _NO_NODES: Final[frozenset[int]] = frozenset()
 
@@ -67,7 +67,7 @@ class ZapAuthenticator:
 
     def __init__(self, uses_curve: bool) -> None:
         self.uses_curve = uses_curve
-        self._nodes: dict[bytes, frozenset[int]] = {}
+        self._node_ids_by_user: dict[bytes, frozenset[int]] = {}
 
     def set_peers(self, peers: Mapping[int, Endpoint], keys: Mapping[int, str]) -> None:
         """Replace the allowed peers. Messages on connections of removed peers are then rejected."""
@@ -77,7 +77,7 @@ class ZapAuthenticator:
                 found.setdefault(url.host.encode(), set()).add(node)
             elif node in keys:
                 found.setdefault(keys[node].encode(), set()).add(node)
-        self._nodes = {name: frozenset(nodes) for name, nodes in found.items()}
+        self._node_ids_by_user = {name: frozenset(nodes) for name, nodes in found.items()}
 
     def node_ids_for_user(self, user: bytes) -> frozenset[int]:
         """Return the node IDs that an authenticated connection may use as the sender of its frames.
@@ -85,7 +85,7 @@ class ZapAuthenticator:
         `user` is the connection's ZeroMQ user ID: its public key or, without keys, its source
         address.
         """
-        return self._nodes.get(user, _NO_NODES)
+        return self._node_ids_by_user.get(user, _NO_NODES)
 
     def handle_zap_request(self, request: list[bytes]) -> tuple[list[bytes], str]:
         """Decide whether a connecting client is an allowed peer (ZeroMQ ZAP authentication).
@@ -95,15 +95,15 @@ class ZapAuthenticator:
         """
         envelope = request[: request.index(b"") + 1] if b"" in request else []
         fields = request[len(envelope) :]
-        if len(fields) < 6 or fields[0] != _VERSION:
+        if len(fields) < 6 or fields[0] != _ZAP_VERSION:
             return [], ""
         number, _domain, address, _identity, mechanism = fields[1:6]
         address = address.removeprefix(b"::ffff:")
-        user = self._user(mechanism, address, fields[6:])
+        user = self._user_id_of_client(mechanism, address, fields[6:])
         status = [b"200", b"OK"] if self.node_ids_for_user(user) else ZAP_REJECTION
         reply = [
             *envelope,
-            _VERSION,
+            _ZAP_VERSION,
             number,
             *status,
             user if self.node_ids_for_user(user) else b"",
@@ -111,12 +111,14 @@ class ZapAuthenticator:
         ]
         return reply, "" if self.node_ids_for_user(user) else address.decode("ascii", "replace")
 
-    def _user(self, mechanism: bytes, address: bytes, credentials: list[bytes]) -> bytes:
+    def _user_id_of_client(
+        self, mechanism: bytes, address: bytes, credentials: list[bytes]
+    ) -> bytes:
         if self.uses_curve:
-            if mechanism == CURVE and len(credentials) == 1 and len(credentials[0]) == 32:
+            if mechanism == CURVE_MECHANISM and len(credentials) == 1 and len(credentials[0]) == 32:
                 return z85.encode(credentials[0])
             return b""
-        return address if mechanism == NULL else b""
+        return address if mechanism == NULL_MECHANISM else b""
 
 
 class PeerAddress(NamedTuple):
@@ -139,26 +141,26 @@ class ClusterBus:
         self.node = node
         self.bind = bind
         self.counters: Counter[str] = Counter()
-        self._refused: list[str] = []
-        self._secret = secret_key
-        self._public = derive_public_key(secret_key) if secret_key is not None else ""
+        self._rejected_addresses: list[str] = []
+        self._secret_key = secret_key
+        self._public_key = derive_public_key(secret_key) if secret_key is not None else ""
         self._peers: dict[int, PeerAddress] = {}
         self._dealers: dict[tuple[int, int], Socket] = {}
         # time at which `ClusterBus.reopen_failed_connections` first saw the failure
-        self._failing: dict[tuple[int, int], int] = {}
-        self._admission = ZapAuthenticator(secret_key is not None)
+        self._send_failing_since: dict[tuple[int, int], int] = {}
+        self._authenticator = ZapAuthenticator(secret_key is not None)
         self.poller = ZmqEpollPoller()
         self._context = zmq.Context(io_threads=1)
-        self._zap = self._context.socket(zmq.ROUTER)
-        self._zap.linger = 0
-        self._zap.bind(ZAP_ENDPOINT)
-        self.poller.register(self._zap)
+        self._zap_socket = self._context.socket(zmq.ROUTER)
+        self._zap_socket.linger = 0
+        self._zap_socket.bind(ZAP_ENDPOINT)
+        self.poller.register(self._zap_socket)
         self._routers: dict[int, Socket] = {}
         self._monitors: list[Socket] = []
         # monitors that report which peer rejected our authentication
         self._auth_monitors: dict[Socket, int] = {}
         self._rejected_by: set[int] = set()
-        self._opened = 0
+        self._monitor_serial = 0
         try:
             for channel in CHANNELS:
                 self._open_router(channel)
@@ -174,13 +176,13 @@ class ClusterBus:
     def _open_router(self, channel: int) -> None:
         socket = self._context.socket(zmq.ROUTER)
         self._routers[channel] = socket
-        _set_common_options(socket, receives=QUEUE_SIZES[DATA_CHANNEL], sends=1)
+        _set_common_options(socket, receive_queue_size=QUEUE_SIZES[DATA_CHANNEL], send_queue_size=1)
         socket.setsockopt(zmq.ROUTER_HANDOVER, 1)  # a reconnecting node replaces its old connection
-        socket.setsockopt(zmq.BACKLOG, BACKLOG)
+        socket.setsockopt(zmq.BACKLOG, LISTEN_BACKLOG)
         socket.setsockopt_string(zmq.ZAP_DOMAIN, ZAP_DOMAIN)
-        if self._secret is not None:
+        if self._secret_key is not None:
             socket.curve_server = True
-            socket.curve_secretkey = self._secret.encode()
+            socket.curve_secretkey = self._secret_key.encode()
         monitor = socket.get_monitor_socket(MONITORED_EVENTS)
         self._monitors.append(monitor)
         self.poller.register(monitor)
@@ -189,18 +191,20 @@ class ClusterBus:
 
     def _open_dealer(self, peer: PeerAddress, channel: int) -> Socket:
         socket = self._context.socket(zmq.DEALER)
-        _set_common_options(socket, receives=1, sends=QUEUE_SIZES[channel])
+        _set_common_options(socket, receive_queue_size=1, send_queue_size=QUEUE_SIZES[channel])
         socket.setsockopt(zmq.ROUTING_ID, str(self.node).encode())
         socket.setsockopt(zmq.IMMEDIATE, 1)  # queue nothing for a disconnected node
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, MAX_RECONNECT_MS)
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
-        if self._secret is not None and peer.public_key is not None:
+        if self._secret_key is not None and peer.public_key is not None:
             socket.curve_serverkey = peer.public_key.encode()
-            socket.curve_publickey = self._public.encode()
-            socket.curve_secretkey = self._secret.encode()
-        self._opened += 1  # a unique name, because that of a just closed monitor is still in use
-        name = f"inproc://door-{self._opened}"
+            socket.curve_publickey = self._public_key.encode()
+            socket.curve_secretkey = self._secret_key.encode()
+        self._monitor_serial += (
+            1  # a unique name, because that of a just closed monitor is still in use
+        )
+        name = f"inproc://door-{self._monitor_serial}"
         monitor = socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_FAILED_AUTH, name)
         self._auth_monitors[monitor] = peer.node
         self.poller.register(monitor)
@@ -208,8 +212,8 @@ class ClusterBus:
         socket.connect(f"tcp://{source};{channel_url(peer.url, channel).removeprefix('tcp://')}")
         return socket
 
-    def _close_dealer(self, way: tuple[int, int], linger_ms: int) -> None:
-        socket = self._dealers.pop(way)
+    def _close_dealer(self, node_and_channel: tuple[int, int], linger_ms: int) -> None:
+        socket = self._dealers.pop(node_and_channel)
         monitor = socket.get_monitor_socket()
         del self._auth_monitors[monitor]
         self.poller.unregister(monitor)
@@ -222,9 +226,9 @@ class ClusterBus:
         wanted = {
             node: PeerAddress(node, url, keys.get(node))
             for node, url in urls.items()
-            if self._secret is None or node in keys
+            if self._secret_key is None or node in keys
         }
-        self._admission.set_peers(urls, keys)
+        self._authenticator.set_peers(urls, keys)
         for node in [n for n, peer in self._peers.items() if wanted.get(n) != peer]:
             for channel in CHANNELS:
                 self._close_dealer((node, channel), 0)
@@ -237,7 +241,7 @@ class ClusterBus:
     @property
     def has_failed_send(self) -> bool:
         """True if the last send on any connection failed."""
-        return len(self._failing) > 0
+        return len(self._send_failing_since) > 0
 
     def reopen_failed_connections(self, now: int) -> None:
         """Reopen the connections on which sending has failed for a while.
@@ -245,16 +249,16 @@ class ClusterBus:
         ZeroMQ abandons a connection permanently after an authentication or protocol failure, such
         as a peer without keys, but an operator may fix the peer later.
         """
-        for way, since in list(self._failing.items()):
-            node, channel = way
+        for node_and_channel, since in list(self._send_failing_since.items()):
+            node, channel = node_and_channel
             if node not in self._peers:
-                del self._failing[way]
-            elif since == NOT_YET_TIMED:
-                self._failing[way] = now
+                del self._send_failing_since[node_and_channel]
+            elif since == FAILURE_TIME_UNSET:
+                self._send_failing_since[node_and_channel] = now
             elif now - since >= REOPEN_AFTER_MS:
-                del self._failing[way]
-                self._close_dealer(way, 0)
-                self._dealers[way] = self._open_dealer(self._peers[node], channel)
+                del self._send_failing_since[node_and_channel]
+                self._close_dealer(node_and_channel, 0)
+                self._dealers[node_and_channel] = self._open_dealer(self._peers[node], channel)
 
     def close(self) -> None:
         """Close all sockets, allowing a short time for the last frames to be sent."""
@@ -262,9 +266,9 @@ class ClusterBus:
             monitor.close(linger=0)
         for socket in self._routers.values():
             socket.close(linger=0)
-        for way in list(self._dealers):
-            self._close_dealer(way, CLOSE_LINGER_MS)
-        self._zap.close(linger=0)
+        for node_and_channel in list(self._dealers):
+            self._close_dealer(node_and_channel, CLOSE_LINGER_MS)
+        self._zap_socket.close(linger=0)
         self._context.term()
 
     # -- frames ------------------------------------------------------------------------------------
@@ -273,8 +277,8 @@ class ClusterBus:
         """Queue a frame for a peer; return False if it was dropped (no connection or full
         queue).
         """
-        way = node, channel
-        socket = self._dealers.get(way)
+        node_and_channel = node, channel
+        socket = self._dealers.get(node_and_channel)
         try:
             if socket is None:
                 raise zmq.Again
@@ -283,10 +287,10 @@ class ClusterBus:
             self.counters[
                 "dropped_beats" if channel == HEARTBEAT_CHANNEL else "dropped_frames"
             ] += 1
-            self._failing.setdefault(way, NOT_YET_TIMED)
+            self._send_failing_since.setdefault(node_and_channel, FAILURE_TIME_UNSET)
             return False
-        if self._failing:
-            self._failing.pop(way, None)
+        if self._send_failing_since:
+            self._send_failing_since.pop(node_and_channel, None)
         self.counters["sent"] += 1
         self.counters["sent_bytes"] += len(frame)
         return True
@@ -308,20 +312,20 @@ class ClusterBus:
                 self._accept_frame(parts, found)
         return found
 
-    def _accept_frame(self, parts: list[zmq.Frame], found: list[bytes]) -> None:
+    def _accept_frame(self, parts: list[zmq.Frame], accepted: list[bytes]) -> None:
         frame = parts[-1].bytes
         self.counters["received"] += 1
         self.counters["received_bytes"] += len(frame)
         if len(parts) != 2 or len(frame) < HEADER_BYTES:
             self.counters["bad_frames"] += 1
             return
-        speaks_for = self._admission.node_ids_for_user(_zap_user_id(parts[-1]))
+        speaks_for = self._authenticator.node_ids_for_user(_zap_user_id(parts[-1]))
         sender, hops = frame[8] | frame[9] << 8, frame[12]
         # A relayed frame keeps its original sender, which the relaying node has verified.
         if not speaks_for or (not hops and sender not in speaks_for):
             self.counters["impostors"] += 1
             return
-        found.append(frame)
+        accepted.append(frame)
 
     # -- authentication ----------------------------------------------------------------------------
 
@@ -330,12 +334,12 @@ class ClusterBus:
 
         Pending ZeroMQ authentication (ZAP) requests get their replies, and rejections are counted.
         """
-        while self._zap in ready and (request := _receive_nowait(self._zap)):
-            reply, refused = self._admission.handle_zap_request(request)
+        while self._zap_socket in ready and (request := _receive_nowait(self._zap_socket)):
+            reply, refused = self._authenticator.handle_zap_request(request)
             if reply:
-                self._zap.send_multipart(reply, zmq.NOBLOCK)
-            if refused and len(self._refused) < MAX_LOGGED_REJECTIONS:
-                self._refused.append(refused)
+                self._zap_socket.send_multipart(reply, zmq.NOBLOCK)
+            if refused and len(self._rejected_addresses) < MAX_LOGGED_REJECTIONS:
+                self._rejected_addresses.append(refused)
         for monitor in self._monitors:
             while monitor in ready and _receive_nowait(monitor):
                 self.counters["refused_connections"] += 1
@@ -351,7 +355,7 @@ class ClusterBus:
 
     def drain_rejected_addresses(self) -> list[str]:
         """Return and clear the addresses of rejected clients, for the log."""
-        refused, self._refused = self._refused, []
+        refused, self._rejected_addresses = self._rejected_addresses, []
         return refused
 
 
@@ -369,17 +373,17 @@ def _zap_user_id(part: zmq.Frame) -> bytes:
     return user.encode() if isinstance(user, str) else b""
 
 
-def _set_common_options(socket: Socket, receives: int, sends: int) -> None:
+def _set_common_options(socket: Socket, receive_queue_size: int, send_queue_size: int) -> None:
     """Set the socket options common to all cluster sockets."""
-    idle, between, count = KEEPALIVE
+    idle, between, count = TCP_KEEPALIVE_OPTIONS
     for option, value in (
         (zmq.IPV6, 1),
         (zmq.LINGER, 0),
-        (zmq.RCVHWM, receives),
-        (zmq.SNDHWM, sends),
+        (zmq.RCVHWM, receive_queue_size),
+        (zmq.SNDHWM, send_queue_size),
         (zmq.MAXMSGSIZE, bounds.FRAME_BYTES),
-        (zmq.HANDSHAKE_IVL, HANDSHAKE_MS),
-        (zmq.TCP_MAXRT, UNACKNOWLEDGED_MS),
+        (zmq.HANDSHAKE_IVL, HANDSHAKE_TIMEOUT_MS),
+        (zmq.TCP_MAXRT, TCP_ACK_TIMEOUT_MS),
         (zmq.TCP_KEEPALIVE, 1),
         (zmq.TCP_KEEPALIVE_IDLE, idle),
         (zmq.TCP_KEEPALIVE_INTVL, between),

@@ -13,21 +13,31 @@ from workers.system.clocks import wall_ms
 
 
 class MergedContactLimit:
-    """Removes the surplus after a merge, as a local change that replicates like any other."""
+    """Enforces `max_contacts` on an AoR after a peer's bindings were merged into it.
+
+    Excess bindings are removed as a local change, which replicates like any other.
+    """
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         rules = RegistrarRules((), node=child.config.node.id, replicated=True)
         self._editor = LocationEditor(child.tables.location, rules, HybridClock())
 
-    def enforce(self, aor: bytes, ours: bytes, theirs: bytes) -> None:
-        """Apply the limit to an AoR after the records `ours` and `theirs` have been merged."""
+    def enforce(self, aor: bytes, local_record: bytes, peer_record: bytes) -> None:
+        """Apply the limit to an AoR after the records `local_record` and `peer_record` have been
+        merged.
+        """
         limit = self._child.config.registrar.max_contacts
         # a delta record (-1) only refreshes the bindings that are already here
-        if binding_count(theirs) < 0 or binding_count(ours) + binding_count(theirs) <= limit:
+        if (
+            binding_count(peer_record) < 0
+            or binding_count(local_record) + binding_count(peer_record) <= limit
+        ):
             return
         try:
-            removed = self._editor.remove_merge_surplus(aor, limit, (ours, theirs), wall_ms())
+            removed = self._editor.trim_after_merge(
+                aor, limit, (local_record, peer_record), wall_ms()
+            )
         except ShmError:  # the peer applies the same limit
             self._child.tables.slots.counters(self._child.slot).add(LOCK_TIMEOUTS)
             return

@@ -23,12 +23,13 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.user_cache import CredentialInvalidation, apply_credential_invalidation
 from workers.system.clocks import monotonic_ms
 
-_MESSAGE: Final = bytes((InternalMessage.AUTH_DROP,))
+_AUTH_DROP_PREFIX: Final = bytes((InternalMessage.AUTH_DROP,))
 _MAX_PENDING: Final = 10_000
-_BATCH: Final = 100  # per retransmission round: the bus drops what its queue cannot hold
+# per retransmission round: the bus drops what its queue cannot hold
+_RETRANSMIT_BATCH_SIZE: Final = 100
 
 
-class _Pending(NamedTuple):
+class _PendingInvalidation(NamedTuple):
     """A credential cache invalidation that some peers have not acknowledged yet."""
 
     peers: set[int]
@@ -44,12 +45,14 @@ class CredentialCacheInvalidator:
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
-        self._pending: dict[bytes, _Pending] = {}
-        self._applied: deque[bytes] = deque(maxlen=_BATCH)  # to recognise retransmissions
-        topology.listeners.append(self._register_handlers)
+        self._pending: dict[bytes, _PendingInvalidation] = {}
+        self._recently_applied: deque[bytes] = deque(
+            maxlen=_RETRANSMIT_BATCH_SIZE
+        )  # to recognise retransmissions
+        topology.on_cluster_created.append(self._register_handlers)
 
     def _register_handlers(self, cluster: Cluster) -> None:
-        cluster.register_frame_handler(FrameKind.AUTH_DROP, self._on_drop)
+        cluster.register_frame_handler(FrameKind.AUTH_DROP, self._on_auth_drop_frame)
         cluster.register_frame_handler(FrameKind.AUTH_DROP_ACK, self._on_ack)
 
     def send(self, message: bytes) -> bool:
@@ -57,14 +60,14 @@ class CredentialCacheInvalidator:
 
         Return False if `message` is of another kind.
         """
-        if message[:1] != _MESSAGE:
+        if message[:1] != _AUTH_DROP_PREFIX:
             return False
         body, topology = message[1:], self._topology
         peers = {peer for cluster in topology.clusters.values() for peer in cluster.links}
         if len(self._pending) >= _MAX_PENDING:
             del self._pending[next(iter(self._pending))]
         expires_ms = monotonic_ms() + 1_000 * topology.child.config.auth.cache_ttl
-        self._pending[body] = _Pending(peers, expires_ms)
+        self._pending[body] = _PendingInvalidation(peers, expires_ms)
         self._transmit(FrameKind.AUTH_DROP, body, peers)
         return True
 
@@ -74,7 +77,7 @@ class CredentialCacheInvalidator:
         for body, pending in list(self._pending.items()):
             if not pending.peers or now_ms >= pending.expires_ms:
                 del self._pending[body]
-            elif sent < _BATCH:
+            elif sent < _RETRANSMIT_BATCH_SIZE:
                 sent += self._transmit(FrameKind.AUTH_DROP, body, pending.peers)
 
     def _transmit(self, kind: FrameKind, body: bytes, peers: set[int]) -> int:
@@ -88,10 +91,10 @@ class CredentialCacheInvalidator:
             cluster.wire.send_frame(link, kind, 0, body)
         return len(routes)
 
-    def _on_drop(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
-        if frame.body not in self._applied:
-            apply_credential_invalidation(self._topology.child, _decode(frame.body))
-            self._applied.append(frame.body)
+    def _on_auth_drop_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
+        if frame.body not in self._recently_applied:
+            apply_credential_invalidation(self._topology.child, _decode_invalidation(frame.body))
+            self._recently_applied.append(frame.body)
         self._transmit(FrameKind.AUTH_DROP_ACK, frame.body, {link.peer})
 
     def _on_ack(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
@@ -99,7 +102,7 @@ class CredentialCacheInvalidator:
             pending.peers.discard(link.peer)
 
 
-def _decode(body: bytes) -> CredentialInvalidation:
+def _decode_invalidation(body: bytes) -> CredentialInvalidation:
     """Parse the body of an AUTH_DROP frame; raise BadFrame if it is malformed."""
     try:
         fields = orjson.loads(body)

@@ -29,23 +29,23 @@ class NodeListLoader:
     def __init__(self, topology: ClusterTopology, commands: ClusterCommandExecutor) -> None:
         self._topology = topology
         self._commands = commands
-        self._in_database = topology.child.config.cluster.from_database
+        self._nodes_from_database = topology.child.config.cluster.from_database
         self._query_id = 0
-        self._asked_at = 0
+        self._query_sent_at = 0
         self._poll_at = 0
-        self._needs_query = self._in_database
+        self._needs_query = self._nodes_from_database
         self._rows: list[Fields] = []
         # the rows last applied by this process
         self._applied_rows: list[list[str | None]] | None = None
-        self._waiting: list[int] = []  # commands that wait for the query result
-        self._began = False
+        self._waiting_command_ids: list[int] = []  # commands that wait for the query result
+        self._has_started = False
 
     def tick(self, now: int) -> None:
         """Query the `clusterer` database table for the node list when a poll or a retry is due."""
-        if not self._in_database:
+        if not self._nodes_from_database:
             return
-        if not self._began:
-            self._began = True
+        if not self._has_started:
+            self._has_started = True
             remembered = self._topology.saved_state.node_rows
             if remembered is not None:
                 self._topology.set_nodes(parse_node_rows(remembered)[0])
@@ -53,24 +53,24 @@ class NodeListLoader:
         if now >= self._poll_at:
             self._poll_at = now + POLL_INTERVAL_MS
             self._needs_query = True
-        if self._needs_query and now >= self._asked_at + QUERY_TIMEOUT_MS:
-            self._asked_at = now
+        if self._needs_query and now >= self._query_sent_at + QUERY_TIMEOUT_MS:
+            self._query_sent_at = now
             self._query_id = self._query_id + 1 & QUERY_ID_MASK
             self._rows = []
-            question = StorageQuery(QueryKind.NODES, CLUSTERER, self._query_id, [])
-            storage_mailbox(self._topology.child).put(encode_storage_query(question))
+            query = StorageQuery(QueryKind.NODES, CLUSTERER, self._query_id, [])
+            storage_mailbox(self._topology.child).put(encode_storage_query(query))
 
     def reload(self, order: int) -> None:
         """Handle `clusterer_reload`; the command completes when the query result arrives."""
-        if not self._in_database:
+        if not self._nodes_from_database:
             words = "The nodes are defined in the configuration file: use `sipherd reload`"
             self._commands.publish_command_result(order, words)
             return
-        self._waiting.append(order)
+        self._waiting_command_ids.append(order)
         self._needs_query = True
         # ignore the result of any earlier query
         self._query_id = self._query_id + 1 & QUERY_ID_MASK
-        self._asked_at = -QUERY_TIMEOUT_MS
+        self._query_sent_at = -QUERY_TIMEOUT_MS
 
     def on_query_result(self, message: bytes) -> bool:
         """Handle one part of the storage process's result for the query of the `clusterer` table.
@@ -88,7 +88,9 @@ class NodeListLoader:
             return True
         self._rows += part.rows
         if part.status != QueryStatus.ANSWERED:
-            self._finish("The database is not responding: the node list is unchanged")
+            self._complete_waiting_commands(
+                "The database is not responding: the node list is unchanged"
+            )
         elif not part.has_more:
             self._apply_rows()
         return True
@@ -100,7 +102,7 @@ class NodeListLoader:
             for row in self._rows
         ]
         self._needs_query = False
-        if not self._waiting and (
+        if not self._waiting_command_ids and (
             rows == self._applied_rows or (not rows and topology.saved_state.node_rows)
         ):
             return  # unchanged, or empty because the table may be in the middle of a reload
@@ -111,7 +113,7 @@ class NodeListLoader:
         if topology.saved_state.node_rows != rows:
             topology.saved_state.node_rows = rows
             topology.saved_state.write()
-        if self._waiting:  # an operator's reload, not the startup
+        if self._waiting_command_ids:  # an operator's reload, not the startup
             self._commands.clear_node_removals()
         topology.set_nodes(nodes)
         self._commands.replay_saved_commands()
@@ -121,11 +123,11 @@ class NodeListLoader:
                 topology.child.log.error(
                     "this node is not in the clusterer table", cluster=cluster, node=me
                 )
-        self._finish("")
+        self._complete_waiting_commands("")
 
-    def _finish(self, failure: str) -> None:
-        for order in self._waiting:
-            self._commands.publish_command_result(order, failure)
-        if self._waiting and failure:
+    def _complete_waiting_commands(self, failure: str) -> None:
+        for command_id in self._waiting_command_ids:
+            self._commands.publish_command_result(command_id, failure)
+        if self._waiting_command_ids and failure:
             self._needs_query = self._topology.saved_state.node_rows is None
-        self._waiting = []
+        self._waiting_command_ids = []

@@ -9,10 +9,10 @@ from proxy.shm.packed cimport get_u32, get_u64, put_u16, put_u64
 from proxy.sip.grammar cimport find_byte
 from workers.clusterer.adapter cimport ReplicationAdapter
 
-cdef int AT_CREATED, AT_DUE, AT_FLAGS, AT_OWNER, AT_PROFILES, AT_STATE, AT_VERSION
+cdef int AT_CREATED, AT_NEXT_CHECK, AT_FLAGS, AT_OWNER_NODE, AT_PROFILES, AT_STATE, AT_VERSION
 cdef int DELETED, PROFILES
-cdef unsigned int NEW_CALL_MS, OBSERVATION
-cdef bytes NOTHING
+cdef unsigned int MIN_STALE_CALL_AGE_MS, OBSERVATION
+cdef bytes EMPTY_RECORD
 
 
 cdef class DialogAdapter(ReplicationAdapter):
@@ -31,9 +31,10 @@ cdef class DialogAdapter(ReplicationAdapter):
     @cython.locals(found=list, profile=bytes, p="const unsigned char *", name_end=Py_ssize_t)
     cdef list _memberships(self, bytes payload)
     @cython.locals(each=tuple)
-    cdef _join(self, list wanted, list had, unsigned int hash32, unsigned long long now)
+    cdef _join_profiles(self, list new_memberships, list old_memberships, unsigned int hash32,
+        unsigned long long now)
     @cython.locals(each=tuple)
-    cdef _leave(self, list had, list kept, unsigned long long now)
+    cdef _leave_profiles(self, list old_memberships, list new_memberships, unsigned long long now)
 
 
 cdef bytes _membership_state(bytes payload)

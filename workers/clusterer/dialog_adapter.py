@@ -9,9 +9,9 @@ import cython
 from proxy.dialog.fields import list_profile_keys
 from proxy.dialog.layout import (
     AT_CREATED,
-    AT_DUE,
     AT_FLAGS,
-    AT_OWNER,
+    AT_NEXT_CHECK,
+    AT_OWNER_NODE,
     AT_PROFILES,
     AT_STATE,
     AT_VERSION,
@@ -19,7 +19,7 @@ from proxy.dialog.layout import (
     OBSERVATION,
     PROFILES,
 )
-from proxy.dialog.peer_sync import is_forgotten_call, make_forgotten_call_tombstone
+from proxy.dialog.peer_sync import is_stale_peer_call, make_stale_call_tombstone
 from proxy.dialog.profiles import DialogProfiles
 from proxy.dialog.record import (
     dialog_gauge_weight,
@@ -43,8 +43,8 @@ if not cython.compiled:
     from proxy.sip.grammar import find_byte
 
 DELETED = int(DialogState.DELETED)
-NEW_CALL_MS = 1_000  # a younger call cannot have ended and been forgotten
-NOTHING = b""
+MIN_STALE_CALL_AGE_MS = 1_000  # a younger call cannot have ended and been forgotten
+EMPTY_RECORD = b""
 
 
 class DialogAdapter(ReplicationAdapter):
@@ -82,31 +82,31 @@ class DialogAdapter(ReplicationAdapter):
         crash in between thus leaves an extra member, which the sweep removes, and never a missing
         one.
         """
-        due, units = get_u32(body, AT_DUE), dialog_gauge_weight(body[AT_STATE])
+        due, units = get_u32(body, AT_NEXT_CHECK), dialog_gauge_weight(body[AT_STATE])
         if payload is None and get_u32(body, AT_FLAGS) & OBSERVATION:
             due = 0  # the timekeeper applies it
         elif payload is None and self._is_stale(key, body):
             self._end_stale_call(key, body)
             return False  # the tombstone counts as a local change, and is sent to the peer
         if payload is None or not is_record_well_formed(payload):
-            payload = NOTHING
+            payload = EMPTY_RECORD
         if _membership_state(payload) == _membership_state(body):
             return self.table.commit(key, stamp, body, due, units)
         before, after = self._memberships(payload), self._memberships(body)
         now = wall_ms() // 1_000
-        self._join(after, before, self.table.hash_key(key), now)
+        self._join_profiles(after, before, self.table.hash_key(key), now)
         is_done = self.table.commit(key, stamp, body, due, units)
-        self._leave(before if is_done else after, after if is_done else before, now)
+        self._leave_profiles(before if is_done else after, after if is_done else before, now)
         return is_done
 
     def _is_stale(self, key: bytes, body: bytes) -> bool:
-        """Return True if a peer's record, which is missing here, is of a call that has ended."""
-        is_new = get_u64(body, AT_CREATED) + NEW_CALL_MS > wall_ms()
-        return not is_new and is_forgotten_call(key, body, self.complete_before_ms())
+        """Return True if a dialog that a peer sent, and this node lacks, has already ended."""
+        is_new = get_u64(body, AT_CREATED) + MIN_STALE_CALL_AGE_MS > wall_ms()
+        return not is_new and is_stale_peer_call(key, body, self.complete_before_ms())
 
     def _end_stale_call(self, key: bytes, body: bytes) -> None:
-        tombstone = make_forgotten_call_tombstone(body)
-        put_u16(tombstone, AT_OWNER, self._node)
+        tombstone = make_stale_call_tombstone(body)
+        put_u16(tombstone, AT_OWNER_NODE, self._node)
         version = HybridClock().next_version(wall_ms(), get_u64(body, AT_VERSION))
         put_u64(tombstone, AT_VERSION, version)
         self.table.commit(key, 0, bytes(tombstone), NEVER, 0)
@@ -125,28 +125,31 @@ class DialogAdapter(ReplicationAdapter):
                     found.append((profile, read_dialog_id(payload)))
         return found
 
-    def _join(
+    def _join_profiles(
         self,
-        wanted: list[tuple[bytes, bytes]],
-        had: list[tuple[bytes, bytes]],
+        new_memberships: list[tuple[bytes, bytes]],
+        old_memberships: list[tuple[bytes, bytes]],
         hash32: int,
         now: int,
     ) -> None:
-        for each in wanted:
+        for each in new_memberships:
             try:
-                if each not in had:
+                if each not in old_memberships:
                     self._profiles.table.join(each[0], each[1], hash32, 0, now, True)
             except TableFull:
                 self._counters.add(PROFILES_FULL, 1)
             except LockTimeout:
                 self._counters.add(LOCK_TIMEOUTS, 1)
 
-    def _leave(
-        self, had: list[tuple[bytes, bytes]], kept: list[tuple[bytes, bytes]], now: int
+    def _leave_profiles(
+        self,
+        old_memberships: list[tuple[bytes, bytes]],
+        new_memberships: list[tuple[bytes, bytes]],
+        now: int,
     ) -> None:
-        for each in had:
+        for each in old_memberships:
             try:
-                if each not in kept:
+                if each not in new_memberships:
                     self._profiles.remove_member(each[0], each[1], now)
             except ShmError:  # the profile sweep removes it later
                 self._counters.add(LOCK_TIMEOUTS, 1)
@@ -155,5 +158,5 @@ class DialogAdapter(ReplicationAdapter):
 def _membership_state(payload: bytes) -> bytes:
     """Return bytes that are equal for two records if they have the same profile memberships."""
     if not payload or payload[AT_STATE] == DELETED or not payload[AT_PROFILES]:
-        return NOTHING
+        return EMPTY_RECORD
     return read_dialog_id(payload) + read_dialog_string(payload, PROFILES)

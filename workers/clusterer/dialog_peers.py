@@ -1,4 +1,7 @@
-"""Tells the other processes what the peers may know about calls (proxy/cluster/peer_watch.py)."""
+"""Publishes in shared memory whether the peers' dialog replicas are in sync with this node.
+
+The state is determined by proxy/cluster/peer_watch.py.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from typing import Final
 from proxy.cluster.cluster import Cluster
 from proxy.cluster.peer_watch import PeerWatch
 from proxy.dialog.clock_steps import SteadyClock
-from proxy.dialog.peer_sync import PeerSyncMarks
+from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.limits.counters import RCV_REPLIES, RCV_REQUESTS
 from proxy.shm.cluster_page import PEERS_IN_SYNC, PEERS_LATE
 from proxy.shm.table_ids import DIALOGS
@@ -27,7 +30,7 @@ class DialogPeerPublisher:
         self._child = topology.child
         self._watches: list[PeerWatch] = []
         self._update_at = self._check_at = 0
-        topology.listeners.append(self._watch_cluster)
+        topology.on_cluster_created.append(self._watch_cluster)
 
     def _watch_cluster(self, cluster: Cluster) -> None:
         store = cluster.replication.store
@@ -39,9 +42,9 @@ class DialogPeerPublisher:
             self._update_at = self._check_at = 0
 
     def tick(self, now: int, wall: int) -> None:
-        """Publish the peers' state and align the steady clock, twice a second.
+        """Publish whether the peers' dialogs are in sync, at most twice a second.
 
-        A late heartbeat is published at once.
+        Also align the clock for call durations (`SteadyClock`) with the peers.
         """
         tables = self._child.tables
         if now < self._check_at or not self._watches:
@@ -60,9 +63,9 @@ class DialogPeerPublisher:
             is_over = state == PEERS_IN_SYNC
             self._child.log.info("wait for peers over" if is_over else "waiting for peers")
         tables.cluster.set_peer_state(PEERS_LATE if is_late and state == PEERS_IN_SYNC else state)
-        if all(watch.has_everything for watch in self._watches):
+        if all(watch.has_all_peer_changes for watch in self._watches):
             before = min(self._replicated_until_ms(watch.cluster, wall) for watch in self._watches)
-            PeerSyncMarks(tables.dialogs).on_synced(wall, before, self._peers_hash)
+            PeerSyncTimes(tables.dialogs).on_synced(wall, before, self._peers_hash)
         clock = SteadyClock(tables.dialogs)
         clock.advance(
             self._watches[0].steady_clock_lag_ms(self._child.config.dialog.sharing_tag, now)
@@ -76,18 +79,22 @@ class DialogPeerPublisher:
 
     @staticmethod
     def _replicated_until_ms(cluster: Cluster, wall: int) -> int:
-        """Return the time before which all calls have reached all nodes, less the clock margin."""
+        """Return the wall time up to which dialogs have been replicated to all nodes.
+
+        The result is at most the current time minus the permitted clock skew between nodes.
+        """
         settled = version_milliseconds(cluster.replication.fully_replicated_version())
         return max(0, min(settled, wall - cluster.settings.max_lead_ms))
 
     def _complete_before_ms(self) -> int:
-        """Return the creation time before which a peer's unknown call is stale, or 0.
+        """Return the cutoff time for rejecting dialogs from a peer as already ended, or 0 for none.
 
-        Only a returning peer brings stale calls. At other times no call is rejected, so that a
-        clock that is set back cannot make new calls look old.
+        A dialog that was created before the cutoff and is unknown here has ended. Only a peer that
+        returns after an outage sends such dialogs. At other times the result is 0, so that a clock
+        that is set back cannot make new calls look old.
         """
         table = self._child.tables.dialogs
-        if table is None or all(watch.has_everything for watch in self._watches):
+        if table is None or all(watch.has_all_peer_changes for watch in self._watches):
             return 0
         offset = max(watch.cluster.membership.worst_clock_offset_ms(0) for watch in self._watches)
-        return max(0, PeerSyncMarks(table).complete_before_ms(self._peers_hash) - offset)
+        return max(0, PeerSyncTimes(table).complete_before_ms(self._peers_hash) - offset)

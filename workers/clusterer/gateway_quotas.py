@@ -35,26 +35,27 @@ class SharedChannelCounters:
     and to set the quotas that workers enforce.
     """
 
-    def __init__(self, child: ChildProcessContext, members: ProfileTable) -> None:
+    def __init__(self, child: ChildProcessContext, profile_table: ProfileTable) -> None:
         self._child = child
-        self._members = members
+        self._profile_table = profile_table
         self._gateways: GatewayTable = child.tables.gateways
-        self._source = GatewayDefinitionSource(child.config.node.runtime_dir, self._gateways)
+        self._definitions = GatewayDefinitionSource(child.config.node.runtime_dir, self._gateways)
         self._configured_limits: dict[bytes, int] = {}  # call limit of each gateway; 0 = unlimited
-        self._refused: dict[bytes, int] = {}
+        self._last_rejection_counts: dict[bytes, int] = {}
         self._quotas: dict[bytes, int] = {}  # quotas as stored for the workers
         self._pending_quotas: dict[bytes, int] = {}  # quotas that could not be stored yet
-        self._call_scan = GatewayCallScan(members, child.config.node.id)
+        self._call_scan = GatewayCallScan(profile_table, child.config.node.id)
 
     def gateway_usage(self, gone: frozenset[int]) -> dict[bytes, GatewayUsage] | None:
         """Return the usage of each gateway with a call limit, or None while it is unknown."""
-        if self._source.reload_if_changed(self._child.config.gateways):
-            found = list(unique_gateway_entries(self._source.groups))
+        if self._definitions.reload_if_changed(self._child.config.gateways):
+            found = list(unique_gateway_entries(self._definitions.groups))
             self._configured_limits = {each.name.encode(): each.calls for each in found}
             for each in found:
                 self._configured_limits |= each.resource_limits
         limits = {
-            name: self._limit(name) for name in self._configured_limits.keys() | self._quotas.keys()
+            name: self._cluster_call_limit(name)
+            for name in self._configured_limits.keys() | self._quotas.keys()
         }
         limits = {n: limit for n, limit in limits.items() if limit < UNLIMITED or n in self._quotas}
         if not self._call_scan.tick(frozenset(limits), gone, time.monotonic()):
@@ -76,7 +77,7 @@ class SharedChannelCounters:
         others = QUOTA_BASE - min(share, UNLIMITED)
         now = int(time.time())
         try:
-            self._members.store_peer_count(
+            self._profile_table.store_peer_count(
                 gateway_quota_key(name), OTHER_NODES_ID, 1, others, NEVER_EXPIRES, now
             )
         except ShmError:
@@ -95,10 +96,10 @@ class SharedChannelCounters:
         share = self._quotas.get(name, 0)
         if name in self._pending_quotas:
             return share
-        size = self._members.member_count(gateway_quota_key(name), int(time.time()))
+        size = self._profile_table.member_count(gateway_quota_key(name), int(time.time()))
         return max(0, size - (QUOTA_BASE - share))
 
-    def _limit(self, name: bytes) -> int:
+    def _cluster_call_limit(self, name: bytes) -> int:
         """Return a gateway's cluster-wide call limit."""
         row = self._gateways.find_row(name)
         resized = self._gateways.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
@@ -110,7 +111,10 @@ class SharedChannelCounters:
         """
         row = self._gateways.find_row(name)
         refused = self._gateways.read_counter(row, OVER_CALL_LIMIT) if row >= 0 else 0
-        before, self._refused[name] = self._refused.get(name, refused), refused
+        before, self._last_rejection_counts[name] = (
+            self._last_rejection_counts.get(name, refused),
+            refused,
+        )
         return max(0, refused - before)
 
 
@@ -129,53 +133,64 @@ class GatewayCallScan:
 
     def __init__(self, members: ProfileTable, node: int) -> None:
         self.orphaned_calls: Counter[bytes] = Counter()
-        self._members = members
+        self._profile_table = members
         self._node = node
-        self._scope: tuple[frozenset[bytes], frozenset[int]] = (frozenset(), frozenset())
-        self._began_at = -1.0
-        self._next_at = 0.0
+        self._gateways_and_dead_nodes: tuple[frozenset[bytes], frozenset[int]] = (
+            frozenset(),
+            frozenset(),
+        )
+        self._first_scan_at = -1.0
+        self._next_scan_at = 0.0
         self._cursor = 0
-        self._counted: Counter[bytes] = Counter()
-        self._is_known = False
+        self._partial_orphan_counts: Counter[bytes] = Counter()
+        self._has_complete_scan = False
         self._needs_retry = False  # a call could not be assigned a channel in this scan
 
-    def tick(self, names: frozenset[bytes], gone: frozenset[int], now: float) -> bool:
+    def tick(self, gateway_names: frozenset[bytes], dead_nodes: frozenset[int], now: float) -> bool:
         """Scan the next batch of calls through gateways that have a call limit, if a scan is due.
 
-        `names` are those gateways, and `gone` are the nodes that no longer route calls. Return True
-        once a complete scan has been made for these values.
+        `gateway_names` are those gateways, and `dead_nodes` are the nodes that no longer route
+        calls. Return True once a complete scan has been made for these values.
         """
-        if self._began_at < 0:
-            self._began_at = now
-        if (names, gone) != self._scope:
-            self._scope = (names, gone)
-            self._is_known = False
-            self._next_at = self._cursor = 0
-            self._counted.clear()
-        if not names:
+        if self._first_scan_at < 0:
+            self._first_scan_at = now
+        if (gateway_names, dead_nodes) != self._gateways_and_dead_nodes:
+            self._gateways_and_dead_nodes = (gateway_names, dead_nodes)
+            self._has_complete_scan = False
+            self._next_scan_at = self._cursor = 0
+            self._partial_orphan_counts.clear()
+        if not gateway_names:
             return True
-        if self._cursor == 0 and now < self._next_at:
-            return self._is_known
-        rows, self._cursor = self._members.scan_members(self._cursor, self.MEMBERS_PER_BATCH)
+        if self._cursor == 0 and now < self._next_scan_at:
+            return self._has_complete_scan
+        rows, self._cursor = self._profile_table.scan_members(self._cursor, self.MEMBERS_PER_BATCH)
         for _, key, did, dialog_hash, _ in rows:
-            if key.startswith(GATEWAY_KEY_PREFIX) and key[len(GATEWAY_KEY_PREFIX) :] in names:
+            if (
+                key.startswith(GATEWAY_KEY_PREFIX)
+                and key[len(GATEWAY_KEY_PREFIX) :] in gateway_names
+            ):
                 self._check_call(key, did, dialog_hash)
         if self._cursor == 0:
-            self.orphaned_calls, self._counted = self._counted, Counter()
-            self._is_known = True
-            is_needed = gone or self._needs_retry or now - self._began_at < self.UPGRADE_WINDOW_S
+            self.orphaned_calls, self._partial_orphan_counts = (
+                self._partial_orphan_counts,
+                Counter(),
+            )
+            self._has_complete_scan = True
+            is_needed = (
+                dead_nodes or self._needs_retry or now - self._first_scan_at < self.UPGRADE_WINDOW_S
+            )
             self._needs_retry = False
-            self._next_at = now + self.RESCAN_INTERVAL_S if is_needed else float("inf")
-        return self._is_known
+            self._next_scan_at = now + self.RESCAN_INTERVAL_S if is_needed else float("inf")
+        return self._has_complete_scan
 
     def _check_call(self, key: bytes, did: bytes, dialog_hash: int) -> None:
         node = get_u16(did, DID_NODE_OFFSET)
         if node == self._node:
             try:
-                self._members.join(
+                self._profile_table.join(
                     QUOTA_KEY_PREFIX + key, did, dialog_hash, 0, int(time.time()), True
                 )
             except ShmError:  # the table is full or locked
                 self._needs_retry = True
-        elif node in self._scope[1]:
-            self._counted[key[len(GATEWAY_KEY_PREFIX) :]] += 1
+        elif node in self._gateways_and_dead_nodes[1]:
+            self._partial_orphan_counts[key[len(GATEWAY_KEY_PREFIX) :]] += 1

@@ -22,7 +22,7 @@ from workers.runtime.impairments import Severity, list_impairments, worst_severi
 HANDOVER_DELAY_MS: Final = 3_000  # time for a peer to notice a fault that both nodes have
 TAKEOVER_WAIT_MS: Final = 10_000  # time for a peer to take the virtual IP
 SEVERITY_LIFETIME_MS: Final = 3_000  # an impaired node repeats its severity every second
-RETRY_MS: Final = 600_000  # delay after a handover that no peer accepted
+HANDOVER_RETRY_MS: Final = 600_000  # delay after a handover that no peer accepted
 
 
 def local_severity(child: ChildProcessContext) -> Severity:
@@ -40,53 +40,64 @@ class HandoverDecision:
     """The decision to give way to a healthier peer, which is withdrawn if no peer takes over."""
 
     def __init__(self) -> None:
-        self._start_at: int | None = None  # None while no peer is healthier
+        self._handover_start_at: int | None = None  # None while no peer is healthier
         self._give_up_at = 0
 
-    def update(self, own: int, peers: dict[int, int], is_peer_active: bool | None, now: int) -> int:
+    def update(
+        self,
+        local_severity_level: int,
+        peers: dict[int, int],
+        is_peer_active: bool | None,
+        now: int,
+    ) -> int:
         """Return the ID of the peer that should take over, or 0 if this node should keep serving.
 
         Args:
-            own: This node's `Severity`.
+            local_severity_level: This node's `Severity`.
             peers: The severities of the reachable, synchronised peers, by node ID.
             is_peer_active: Whether a peer has the virtual IP; None if no sharing tag follows one.
             now: Monotonic time in milliseconds.
         """
-        severity, best = min(((each, node) for node, each in peers.items()), default=(own, 0))
-        if severity >= own or own == Severity.STOPPING:
-            self._start_at = None
+        severity, best = min(
+            ((each, node) for node, each in peers.items()), default=(local_severity_level, 0)
+        )
+        if severity >= local_severity_level or local_severity_level == Severity.STOPPING:
+            self._handover_start_at = None
             return 0
-        if self._start_at is None:
-            self._start_at = now + HANDOVER_DELAY_MS
+        if self._handover_start_at is None:
+            self._handover_start_at = now + HANDOVER_DELAY_MS
         if is_peer_active is not False:
-            self._start_at = min(self._start_at, now + HANDOVER_DELAY_MS)
-        if is_peer_active is not False or now < self._start_at:
-            self._give_up_at = max(now, self._start_at) + TAKEOVER_WAIT_MS
+            self._handover_start_at = min(self._handover_start_at, now + HANDOVER_DELAY_MS)
+        if is_peer_active is not False or now < self._handover_start_at:
+            self._give_up_at = max(now, self._handover_start_at) + TAKEOVER_WAIT_MS
         if now >= self._give_up_at:  # the peer's keepalived may be stopped
-            self._start_at = now + RETRY_MS
-        return best if now >= self._start_at else 0
+            self._handover_start_at = now + HANDOVER_RETRY_MS
+        return best if now >= self._handover_start_at else 0
 
 
 class HealthExchange:
-    """Tells the peers this node's severity, and compares it with theirs.
+    """Exchanges impairment severities with the peers, to decide whether to fail over.
 
-    Only an impaired node sends HEALTH frames, so a silent peer, such as one of an earlier version,
-    counts as healthy. Only `[cluster]` itself takes part, because further ones span other sites.
+    Only an impaired node sends HEALTH frames, so a peer that sends none, such as one of an earlier
+    version, counts as healthy. Only the main cluster, `[cluster]`, takes part, because additional
+    clusters span other sites.
     """
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._child, self._clusters = topology.child, topology.clusters
         self._decision = HandoverDecision()
-        self._successor = 0
-        self._received: dict[int, tuple[int, int]] = {}  # by node ID: severity and its expiry
-        topology.listeners.append(self._register_handler)
+        self._takeover_node_id = 0
+        self._peer_severities: dict[
+            int, tuple[int, int]
+        ] = {}  # by node ID: severity and its expiry
+        topology.on_cluster_created.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
         cluster.register_frame_handler(FrameKind.HEALTH, self._on_health_frame)
 
     def _on_health_frame(self, link: PeerLink, frame: Frame, now: int, _wall: int) -> None:
         if frame.body:
-            self._received[link.peer] = frame.body[0], now + SEVERITY_LIFETIME_MS
+            self._peer_severities[link.peer] = frame.body[0], now + SEVERITY_LIFETIME_MS
 
     def tick(self, now: int) -> int:
         """Return the ID of the peer that should take over, or 0 if this node keeps serving."""
@@ -94,20 +105,22 @@ class HealthExchange:
         cluster = self._clusters.get(settings.id)
         if cluster is None:
             return 0
-        own, peers = local_severity(self._child), {}
+        local_severity_level, peers = local_severity(self._child), {}
         for node, link in cluster.links.items():
-            if own:
-                cluster.wire.send_frame(link, FrameKind.HEALTH, 0, bytes((own,)))
+            if local_severity_level:
+                cluster.wire.send_frame(link, FrameKind.HEALTH, 0, bytes((local_severity_level,)))
             heartbeat = cluster.membership.peers[node].last_heartbeat
             if link.next_hop and heartbeat is not None and heartbeat.has_baseline:
-                severity, expires_at = self._received.get(node, (0, 0))
+                severity, expires_at = self._peer_severities.get(node, (0, 0))
                 peers[node] = severity if now < expires_at else Severity.NONE
         floating = [name for name, tag in settings.tags.items() if tag.address is not None]
         is_peer_active = all(cluster.tags.get(name).active_node in peers for name in floating)
-        successor = self._decision.update(own, peers, is_peer_active if floating else None, now)
-        if successor and not self._successor:
+        successor = self._decision.update(
+            local_severity_level, peers, is_peer_active if floating else None, now
+        )
+        if successor and not self._takeover_node_id:
             self._child.log.warning("handing over to a healthier node", node=successor)
-        elif self._successor and not successor:
+        elif self._takeover_node_id and not successor:
             self._child.log.notice("no longer handing over")
-        self._successor = successor
+        self._takeover_node_id = successor
         return successor

@@ -17,7 +17,7 @@ from workers.clusterer.topology import ClusterTopology
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage
 from workers.runtime.storage_client import storage_mailbox
 
-ROWS_PREFIX: Final = bytes((InternalMessage.ROWS,))
+PROVISIONED_ROWS_PREFIX: Final = bytes((InternalMessage.ROWS,))
 ALL_NODES: Final = 0
 EVENT_PREFIX: Final = bytes((InternalMessage.EVENT,))
 EVENTS_PREFIX: Final = bytes((InternalMessage.EVENTS,))
@@ -33,24 +33,24 @@ class ProvisioningSyncRelay:
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
-        self._shares = bool(topology.child.config.cluster.provisioned)
-        topology.listeners.append(self._register_handler)
+        self._is_enabled = bool(topology.child.config.cluster.provisioned)
+        topology.on_cluster_created.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
-        if self._shares:
+        if self._is_enabled:
             cluster.register_frame_handler(FrameKind.ROWS, self._on_rows_frame)
 
     def _on_rows_frame(self, link: PeerLink, frame: Frame, _now: int, _wall: int) -> None:
         """Pass a ROWS frame to the storage process; if it is dropped, it is requested again."""
-        question = StorageQuery(QueryKind.ROWS, CLUSTERER, link.peer, [frame.body])
-        storage_mailbox(self._topology.child).put(encode_storage_query(question))
+        query = StorageQuery(QueryKind.ROWS, CLUSTERER, link.peer, [frame.body])
+        storage_mailbox(self._topology.child).put(encode_storage_query(query))
 
     def send(self, message: bytes) -> bool:
         """Send a provisioning replication message to one peer or to all peers.
 
         Return False if `message` is of another kind.
         """
-        if message[:1] != ROWS_PREFIX:
+        if message[:1] != PROVISIONED_ROWS_PREFIX:
             return False
         node, body = int.from_bytes(message[1:3], "little"), message[3:]
         for cluster, link in reachable_links(self._topology.clusters.values()):
@@ -68,10 +68,10 @@ class HistoryEventRelay:
 
     def __init__(self, topology: ClusterTopology) -> None:
         self._topology = topology
-        self._waiting: deque[bytes] = deque(maxlen=MAX_QUEUED_EVENTS)
+        self._queued_events: deque[bytes] = deque(maxlen=MAX_QUEUED_EVENTS)
         self.has_backlog = False  # more events are ready than were sent
         self._counters = topology.child.tables.slots.counters(topology.child.slot)
-        topology.listeners.append(self._register_handler)
+        topology.on_cluster_created.append(self._register_handler)
 
     def _register_handler(self, cluster: Cluster) -> None:
         cluster.register_frame_handler(FrameKind.EVENT, self._on_event_frame)
@@ -100,26 +100,29 @@ class HistoryEventRelay:
         return True
 
     def _send_batch(self, batch: bytes) -> bool:
-        """Send events in one frame; return False if no peer is reachable or one is too old."""
-        others = reachable_links(self._topology.clusters.values())
-        beats = [cluster.membership.peers[link.peer].last_heartbeat for cluster, link in others]
-        if not beats or not all(beat is not None and beat.steady_ms for beat in beats):
+        """Send several history events to the peers in one frame.
+
+        Return False if no peer is reachable, or if a peer runs a version without batch frames.
+        """
+        links = reachable_links(self._topology.clusters.values())
+        heartbeats = [cluster.membership.peers[link.peer].last_heartbeat for cluster, link in links]
+        if not heartbeats or not all(beat is not None and beat.steady_ms for beat in heartbeats):
             return False
-        for cluster, link in others:
+        for cluster, link in links:
             cluster.wire.send_frame(link, FrameKind.EVENTS, 0, batch)
         return True
 
     def _queue_for_peers(self, bodies: list[bytes]) -> None:
-        if (lost := len(self._waiting) + len(bodies) - MAX_QUEUED_EVENTS) > 0:
+        if (lost := len(self._queued_events) + len(bodies) - MAX_QUEUED_EVENTS) > 0:
             self._counters.add(EVENTS_LOST, lost)
-        self._waiting.extend(bodies)
+        self._queued_events.extend(bodies)
         self.tick(len(bodies))
 
-    def tick(self, most: int = EVENT_BATCH_SIZE) -> None:
-        """Send up to `most` of the oldest queued events, if any peer is reachable."""
-        others = reachable_links(self._topology.clusters.values())
-        self.has_backlog = len(others) > 0 and len(self._waiting) > most
-        for _ in range(min(most, len(self._waiting)) if others else 0):
-            body = self._waiting.popleft()
-            for cluster, link in others:
+    def tick(self, limit: int = EVENT_BATCH_SIZE) -> None:
+        """Send up to `limit` of the oldest queued events, if any peer is reachable."""
+        links = reachable_links(self._topology.clusters.values())
+        self.has_backlog = len(links) > 0 and len(self._queued_events) > limit
+        for _ in range(min(limit, len(self._queued_events)) if links else 0):
+            body = self._queued_events.popleft()
+            for cluster, link in links:
                 cluster.wire.send_frame(link, FrameKind.EVENT, 0, body)

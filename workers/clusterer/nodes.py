@@ -14,9 +14,9 @@ from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 
 NO_PING_RETRIES: Final = 3  # the default, as in OpenSIPS' table
-NOT_STORED: Final = -1
-SEED: Final = "seed"
-COLUMNS: Final = 10
+NO_DATABASE_ID: Final = -1
+SEED_FLAG: Final = "seed"
+CLUSTERER_COLUMN_COUNT: Final = 10
 
 
 class ClusterNode(NamedTuple):
@@ -31,7 +31,7 @@ class ClusterNode(NamedTuple):
     sip_addr: str = ""
     is_seed_node: bool = False
     description: str = ""
-    db_id: int = NOT_STORED
+    db_id: int = NO_DATABASE_ID
 
 
 def configured_nodes(config: Config) -> list[ClusterNode]:
@@ -49,15 +49,15 @@ def configured_nodes(config: Config) -> list[ClusterNode]:
 def parse_node_rows(rows: Iterable[list[str | None]]) -> tuple[list[ClusterNode], list[str]]:
     """Return the nodes in `clusterer` rows, and an error message for each invalid row."""
     found: dict[tuple[int, int], ClusterNode] = {}
-    wrong = []
+    errors = []
     for row in rows:
         try:
-            node = _from_row(row)
+            node = _node_from_row(row)
         except ValueError as error:
-            wrong.append(f"row {row[0] if row else '?'}: {error}")
+            errors.append(f"row {row[0] if row else '?'}: {error}")
         else:
             found[node.cluster_id, node.node_id] = node
-    return list(found.values()), wrong
+    return list(found.values()), errors
 
 
 def reachable_links(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, PeerLink]]:
@@ -71,11 +71,11 @@ def reachable_links(clusters: Iterable[Cluster]) -> Collection[tuple[Cluster, Pe
     return found.values()
 
 
-def _from_row(row: list[str | None]) -> ClusterNode:
-    if len(row) != COLUMNS:
+def _node_from_row(row: list[str | None]) -> ClusterNode:
+    if len(row) != CLUSTERER_COLUMN_COUNT:
         raise ValueError("does not have the columns of the clusterer table")
-    db_id, cluster, node = (_number(each) for each in row[:3])
-    state, retries, priority = (_number(each) for each in row[4:7])
+    db_id, cluster, node = (_int_or_zero(each) for each in row[:3])
+    state, retries, priority = (_int_or_zero(each) for each in row[4:7])
     if not (0 < cluster <= 65_535 and 0 < node <= bounds.MAX_NODE_ID):
         raise ValueError(f"has invalid cluster_id {cluster} or node_id {node}")
     if not 0 < retries <= 1_000:
@@ -88,22 +88,22 @@ def _from_row(row: list[str | None]) -> ClusterNode:
         no_ping_retries=retries,
         priority=priority,
         sip_addr=row[7] or "",
-        is_seed_node=SEED in (row[8] or "").replace(",", " ").split(),
+        is_seed_node=SEED_FLAG in (row[8] or "").replace(",", " ").split(),
         description=row[9] or "",
         db_id=db_id,
     )
 
 
-def _number(text: str | None) -> int:
+def _int_or_zero(text: str | None) -> int:
     return int(text or 0)
 
 
-def node_failure_timeout_ms(config: Config, own: ClusterNode) -> int:
+def node_failure_timeout_ms(config: Config, local_node: ClusterNode) -> int:
     """Return how many milliseconds without a heartbeat make a peer count as down.
 
     If this node is defined in the `clusterer` table, the configured timeout is scaled by the
     `no_ping_retries` column of its row.
     """
-    if own.db_id == NOT_STORED:
+    if local_node.db_id == NO_DATABASE_ID:
         return config.cluster.silence_ms
-    return config.cluster.silence_ms * own.no_ping_retries // NO_PING_RETRIES
+    return config.cluster.silence_ms * local_node.no_ping_retries // NO_PING_RETRIES

@@ -14,12 +14,12 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.settings.contents import COUNTER_CAPABILITIES, TABLE_CAPABILITIES
 
 MAX_RESULTS: Final = 32
-DONE: Final = ""
+NO_FAILURE: Final = ""
 REMOVE_NODE: Final = "remove_node"
 # Commands that persist until the server stops, even across clusterer restarts. A later command
-# replaces an earlier one whose arguments are equal apart from `VALUE_ARGUMENT`.
+# replaces an earlier one whose arguments are equal apart from `STATUS_ARGUMENT`.
 PERSISTENT_COMMANDS: Final = {"set_status", "set_cap_status", REMOVE_NODE}
-VALUE_ARGUMENT: Final = "status"
+STATUS_ARGUMENT: Final = "status"
 
 
 class ClusterCommandError(Exception):
@@ -48,14 +48,14 @@ class ClusterCommandExecutor:
             "set_status": self._set_status,
             "set_cap_status": self._set_cap_status,
             REMOVE_NODE: self._remove_node,
-            "activate": self._activate,
-            "synchronize": self._synchronize,
+            "activate": self._activate_sharing_tag,
+            "synchronize": self._resync_table,
         }
 
     def on_message(self, message: bytes) -> None:
         """Execute a control command, or pass any other message on to the anycast relay."""
         if message[:1] != bytes((InternalMessage.CLUSTER_COMMAND,)):
-            self._topology.anycast_messenger.send(message)
+            self._topology.anycast_relay.send(message)
             return
         order: dict[str, Any] = orjson.loads(message[1:])
         number: int = order["number"]
@@ -73,14 +73,14 @@ class ClusterCommandExecutor:
     def _save_if_persistent(self, name: str, arguments: dict[str, Any]) -> None:
         if name not in PERSISTENT_COMMANDS:
             return
-        memory = self._topology.saved_state
+        saved_state = self._topology.saved_state
         others = [
             each
-            for each in memory.persistent_commands
-            if _command_target(*each) != _command_target(name, arguments)
+            for each in saved_state.persistent_commands
+            if _command_identity(*each) != _command_identity(name, arguments)
         ]
-        memory.persistent_commands = [*others, (name, arguments)]
-        memory.write()
+        saved_state.persistent_commands = [*others, (name, arguments)]
+        saved_state.write()
 
     def replay_saved_commands(self) -> None:
         """Repeat the operator's cluster commands after the clusterer process has restarted.
@@ -94,13 +94,13 @@ class ClusterCommandExecutor:
 
     def clear_node_removals(self) -> None:
         """Discard the saved remove_node commands, because the node list has been reloaded."""
-        memory = self._topology.saved_state
-        left = [each for each in memory.persistent_commands if each[0] != REMOVE_NODE]
-        if left != memory.persistent_commands:
-            memory.persistent_commands = left
-            memory.write()
+        saved_state = self._topology.saved_state
+        left = [each for each in saved_state.persistent_commands if each[0] != REMOVE_NODE]
+        if left != saved_state.persistent_commands:
+            saved_state.persistent_commands = left
+            saved_state.write()
 
-    def publish_command_result(self, number: int, failure: str = DONE) -> None:
+    def publish_command_result(self, number: int, failure: str = NO_FAILURE) -> None:
         """Publish a command's result: success, or the reason for its failure."""
         self.results[str(number)] = failure
         while len(self.results) > MAX_RESULTS:
@@ -148,7 +148,7 @@ class ClusterCommandExecutor:
         ]
         topology.set_nodes(left)
 
-    def _activate(self, tag: str) -> None:
+    def _activate_sharing_tag(self, tag: str) -> None:
         name, _, cluster = tag.partition("/")
         found = [
             each
@@ -159,7 +159,7 @@ class ClusterCommandExecutor:
             raise ClusterCommandError("Sharing tag not found")
         self._activate_tag(found[0], name)
 
-    def _synchronize(self, table: int) -> None:
+    def _resync_table(self, table: int) -> None:
         found = [b for b in self._topology.clusters.values() if table in b.settings.all_tables]
         if not found:
             raise ClusterCommandError(
@@ -170,5 +170,5 @@ class ClusterCommandExecutor:
             raise ClusterCommandError("No other node can be reached")
 
 
-def _command_target(name: str, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-    return name, {key: value for key, value in arguments.items() if key != VALUE_ARGUMENT}
+def _command_identity(name: str, arguments: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    return name, {key: value for key, value in arguments.items() if key != STATUS_ARGUMENT}

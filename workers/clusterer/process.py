@@ -35,14 +35,14 @@ FRAME_BATCH_SIZE: Final = 8  # frames received between two clock checks
 RECEIVE_SLICE_MS: Final = 20  # maximum time spent receiving before heartbeats and timers run
 IDLE_MS: Final = 250
 MESSAGE_BATCH_SIZE: Final = 64
-REPORT_MS: Final = 250  # status report interval while there is activity
+STATUS_REPORT_INTERVAL_MS: Final = 250  # status report interval while there is activity
 IDLE_CHECK_MS: Final = 1_000  # interval of the periodic checks while idle
 TAG_CHECK_MS: Final = 200  # interval between checks of sharing tags that may need a takeover
 SHUTDOWN_DRAIN_S: Final = 2.0  # at shutdown, how long to keep replicating the workers' changes
 SHUTDOWN_ACK_WAIT_S: Final = 1.0  # at shutdown, how long to wait for the peers' ACKs
 
 
-TICK_MS: Final = 1  # minimum average interval between ticks
+MIN_TICK_INTERVAL_MS: Final = 1  # minimum average interval between ticks
 # ticks that can be saved up, so that a change after an idle period is sent at once
 TICK_BURST_MS: Final = 4
 # Under load the loop sleeps between iterations to batch changes. It sleeps this many times the CPU
@@ -50,7 +50,7 @@ TICK_BURST_MS: Final = 4
 SLEEP_TO_CPU_RATIO: Final = 10
 MAX_BATCH_SLEEP_MS: Final = 25
 MIN_BATCH_SLEEP_MS: Final = 5
-BUSY_RECORDS: Final = 8  # records per iteration that count as load
+BUSY_THRESHOLD_RECORDS: Final = 8  # records per iteration that count as load
 YIELD_AFTER_NS: Final = 300_000  # CPU time after which the process yields
 
 
@@ -65,30 +65,32 @@ class TickPacer:
         self.next_tick_at = 0  # earliest time of the next tick
         self._sent_records = 0  # records sent up to the last iteration
         self._applied_records = 0
-        self._used_ns = 0
-        self.was_long = False  # the last iteration exceeded `YIELD_AFTER_NS`
+        self._cpu_time_ns = 0
+        self.last_iteration_was_long = False  # the last iteration exceeded `YIELD_AFTER_NS`
 
     def on_tick(self, now: int) -> None:
         """Record that a replication step is starting, and set the earliest time of the next.
 
         A step may start before its scheduled time if work was left over.
         """
-        self.next_tick_at = min(max(self.next_tick_at, now - TICK_BURST_MS), now) + TICK_MS
+        self.next_tick_at = (
+            min(max(self.next_tick_at, now - TICK_BURST_MS), now) + MIN_TICK_INTERVAL_MS
+        )
 
-    def batch_sleep_ms(self, sent: int, applied: int, used_ns: int) -> int:
+    def batch_sleep_ms(self, sent: int, applied: int, cpu_time_ns: int) -> int:
         """Return how many ms the clusterer should sleep so that changes accumulate into a batch.
 
         The result is 0 unless the last loop iteration was busy. The arguments are running totals of
         records sent, records applied and CPU time.
         """
-        turn_ns, self._used_ns = used_ns - self._used_ns, used_ns
-        self.was_long = turn_ns >= YIELD_AFTER_NS
+        turn_ns, self._cpu_time_ns = cpu_time_ns - self._cpu_time_ns, cpu_time_ns
+        self.last_iteration_was_long = turn_ns >= YIELD_AFTER_NS
         news, self._sent_records = sent - self._sent_records, sent
         others, self._applied_records = applied - self._applied_records, applied
-        if news >= BUSY_RECORDS:
+        if news >= BUSY_THRESHOLD_RECORDS:
             wanted = SLEEP_TO_CPU_RATIO * turn_ns // 1_000_000
             return min(max(wanted, MIN_BATCH_SLEEP_MS), MAX_BATCH_SLEEP_MS)
-        return MIN_BATCH_SLEEP_MS if others >= BUSY_RECORDS else 0
+        return MIN_BATCH_SLEEP_MS if others >= BUSY_THRESHOLD_RECORDS else 0
 
 
 class ClustererProcess:
@@ -100,7 +102,7 @@ class ClustererProcess:
         assert child.clusterer_mailbox is not None
         self.child = child
         self.mailbox = child.clusterer_mailbox
-        self.ring = child.tables.changes
+        self.change_ring = child.tables.changes
         self.wake_fd = child.reader_eventfds[READER_CLUSTER]
         self.saved_state = saved_state.load_saved_state(child, wall_ms())
         key = config.cluster.key_file
@@ -109,7 +111,7 @@ class ClustererProcess:
         self.topology = ClusterTopology(
             child, self.bus, self.saved_state, self.request_immediate_tick
         )
-        self.rows = ProvisioningSyncRelay(self.topology)
+        self.provisioning_relay = ProvisioningSyncRelay(self.topology)
         self.events = HistoryEventRelay(self.topology)
         self.credentials = CredentialCacheInvalidator(self.topology)
         self.dialog_peers = DialogPeerPublisher(self.topology)
@@ -122,10 +124,12 @@ class ClustererProcess:
         self.counts = ClusterCountExchange(child, self.clusters)
         self.pacing = TickPacer()
         self.should_yield = False  # busy enough that the CPU should be yielded
-        self.next_tick_at = self.report_at = self.tags_at = self.counts_at = 0
+        self.next_tick_at = self.next_report_at = self.next_tag_check_at = (
+            self.next_count_exchange_at
+        ) = 0
         self.reported_at = 0
         self.are_tags_settled = False  # as of the last check
-        self.slack = 0  # how long a report or tag check may be delayed to share a wake-up
+        self.timer_slack_ms = 0  # how long a report or tag check may be delayed to share a wake-up
         # records sent and applied: now, and at the last report
         self.record_count = self.reported_record_count = 0
         self.stop_poller = ZmqEpollPoller()  # the events that interrupt a batching sleep
@@ -145,7 +149,9 @@ class ClustererProcess:
         child.prepare = self.prepare
 
     def prepare(self, child: ChildProcessContext) -> Commit:
-        """Prepare a reload of the nodes and keys; the returned `Commit` applies it."""
+        """Prepare a configuration reload of the node list and keys; return the function that
+        applies it.
+        """
         cluster = child.config.cluster
         nodes = None if cluster.from_database else configured_nodes(child.config)
 
@@ -173,10 +179,10 @@ class ClustererProcess:
 
     def _sleep(self) -> set[Any]:
         """Wait for work and return the sockets and descriptors that are ready."""
-        nap = self._batch_sleep_ms()
-        if nap:
+        sleep_ms = self._batch_sleep_ms()
+        if sleep_ms:
             self.next_tick_at = 0
-            return self.stop_poller.poll(nap) or self.bus.poller.poll(0)
+            return self.stop_poller.poll(sleep_ms) or self.bus.poller.poll(0)
         poll_timeout = self.prepare_poll_timeout_ms()
         if poll_timeout == 0 and self.should_yield:
             yield_cpu()
@@ -188,13 +194,13 @@ class ClustererProcess:
         Return 0 if the load is low, or while a snapshot is being transferred and a peer is waiting.
         """
         clusters = self.clusters.values()
-        told = sum(cluster.wire.counters["records"] for cluster in clusters)
-        taken = sum(cluster.wire.counters["applied"] for cluster in clusters)
-        self.record_count = told + taken
-        nap = self.pacing.batch_sleep_ms(told, taken, time.thread_time_ns())
+        sent = sum(cluster.wire.counters["records"] for cluster in clusters)
+        applied = sum(cluster.wire.counters["applied"] for cluster in clusters)
+        self.record_count = sent + applied
+        sleep_ms = self.pacing.batch_sleep_ms(sent, applied, time.thread_time_ns())
         waited_for = any(cluster.anti_entropy.is_transferring_snapshot for cluster in clusters)
-        self.should_yield = waited_for or self.pacing.was_long
-        return 0 if waited_for else nap  # the peer is waiting for snapshot frames
+        self.should_yield = waited_for or self.pacing.last_iteration_was_long
+        return 0 if waited_for else sleep_ms  # the peer is waiting for snapshot frames
 
     def prepare_poll_timeout_ms(self) -> int:
         """Return how many ms the main loop may wait for events.
@@ -205,28 +211,30 @@ class ClustererProcess:
         now = monotonic_ms()
         if not self.mailbox.prepare_to_sleep():
             return 0
-        others = min(self.report_at, self.tags_at) + self.slack
+        others = min(self.next_report_at, self.next_tag_check_at) + self.timer_slack_ms
         wait = max(0, min(self.next_tick_at, others, now + IDLE_CHECK_MS) - now)
-        if wait > TICK_MS and not self._announce_sleep():
+        if wait > MIN_TICK_INTERVAL_MS and not self._request_wakeup_on_change():
             self.next_tick_at = self.pacing.next_tick_at
             wait = max(0, self.next_tick_at - now)
         return wait
 
-    def _announce_sleep(self) -> bool:
+    def _request_wakeup_on_change(self) -> bool:
         if not self.stores:
             return True
         if not all(store.at_end for store in self.stores):
             return False
-        return self.ring.request_reader_wakeup(READER_CLUSTER, self.stores[0].change_ring_position)
+        return self.change_ring.request_reader_wakeup(
+            READER_CLUSTER, self.stores[0].change_ring_position
+        )
 
     def run_iteration(self, ready: Container[object]) -> None:
         """Run one loop iteration: handle messages and frames, run the timers, and send."""
         self.child.heartbeat()
-        self.ring.cancel_reader_wakeup(READER_CLUSTER)
+        self.change_ring.cancel_reader_wakeup(READER_CLUSTER)
         now = monotonic_ms()
         if self.wake_fd in ready:
             self.next_tick_at = min(self.next_tick_at, max(now, self.pacing.next_tick_at))
-        if self.tags.address_watch_fd in ready or now >= self.tags_at:
+        if self.tags.address_watch_fd in ready or now >= self.next_tag_check_at:
             self._check_tags(now)
         for message in self.mailbox.pop_messages(MESSAGE_BATCH_SIZE):
             self._on_message(message)
@@ -237,18 +245,20 @@ class ClustererProcess:
             self.tags.publish_tag_states()
             self.are_tags_settled = self.tags.are_tags_settled
             if not self.are_tags_settled:
-                self.tags_at = min(self.tags_at, now + TAG_CHECK_MS)
+                self.next_tag_check_at = min(self.next_tag_check_at, now + TAG_CHECK_MS)
         now = monotonic_ms()
         if now >= self.next_tick_at:
             self.tick(now)
         self.send_frames()
         self.child.readers.wake()  # wake the readers of changes received from peers
         is_calm = self.is_idle
-        self.slack = IDLE_MS if is_calm and self.are_tags_settled else 0
+        self.timer_slack_ms = IDLE_MS if is_calm and self.are_tags_settled else 0
         if not is_calm:
-            self.report_at = min(self.report_at, self.reported_at + REPORT_MS)
-        if now >= self.report_at:
-            self.reported_at, self.report_at = now, now + IDLE_CHECK_MS
+            self.next_report_at = min(
+                self.next_report_at, self.reported_at + STATUS_REPORT_INTERVAL_MS
+            )
+        if now >= self.next_report_at:
+            self.reported_at, self.next_report_at = now, now + IDLE_CHECK_MS
             self.reported_record_count = self.record_count
             self.database_nodes.tick(now)
             self.dialog_peers.tick(now, wall_ms())
@@ -293,13 +303,13 @@ class ClustererProcess:
         self.topology.ticked_at = now
         self.pacing.on_tick(now)
         wall = wall_ms()
-        if now >= self.counts_at:  # before the clusters' tick, which sends them
-            self.counts_at = now + DEFAULT_TIMING.counts_interval_ms
+        if now >= self.next_count_exchange_at:  # before the clusters' tick, which sends them
+            self.next_count_exchange_at = now + DEFAULT_TIMING.counts_interval_ms
             self.counts.publish_local_counts(now)
         more = self.counts.apply_peer_counts(now, wall)
         due = min((b.tick(now, wall) for b in self.clusters.values()), default=now + IDLE_MS)
         if due > now:  # otherwise work is pending now
-            due = now + TICK_MS if more else max(due, now + TICK_MS)
+            due = now + MIN_TICK_INTERVAL_MS if more else max(due, now + MIN_TICK_INTERVAL_MS)
         self.next_tick_at = due
 
     def send_frames(self) -> None:
@@ -314,13 +324,13 @@ class ClustererProcess:
         A newly created cluster then knows the state of its sharing tags before it handles its first
         frame.
         """
-        self.next_tick_at = self.tags_at = 0
+        self.next_tick_at = self.next_tag_check_at = 0
 
     def _report_soon(self) -> None:
         """Schedule an immediate status report, because a command waits for its result."""
-        self.report_at = -IDLE_MS
+        self.next_report_at = -IDLE_MS
         # so that the counts reflect every command, even one that is soon undone
-        self.next_tick_at = self.counts_at = 0
+        self.next_tick_at = self.next_count_exchange_at = 0
 
     def activate_tag(self, cluster: Cluster, tag: str) -> None:
         """Make this node active for a sharing tag."""
@@ -334,17 +344,17 @@ class ClustererProcess:
         if self.tags.tick(now, wall_ms()):
             self.next_tick_at = 0
         self.are_tags_settled = self.tags.are_tags_settled
-        self.tags_at = now + (IDLE_CHECK_MS if self.are_tags_settled else TAG_CHECK_MS)
+        self.next_tag_check_at = now + (IDLE_CHECK_MS if self.are_tags_settled else TAG_CHECK_MS)
 
     def _on_message(self, message: bytes) -> None:
         """Dispatch a message from another process of this node."""
-        takers = (
-            self.rows.send,
+        handlers = (
+            self.provisioning_relay.send,
             self.events.send,
             self.credentials.send,
             self.database_nodes.on_query_result,
         )
-        if not any(take(message) for take in takers):
+        if not any(take(message) for take in handlers):
             self.commands.on_message(message)
 
     # -- shutdown ----------------------------------------------------------------------------------

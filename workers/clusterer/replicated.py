@@ -26,7 +26,7 @@ from workers.clusterer.dialog_adapter import DialogAdapter
 from workers.clusterer.store import ReplicatedTableStore
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster_rules import gateway_quota_cluster_id
-from workers.settings.contents import CONTENTS
+from workers.settings.contents import REPLICATED_DATA_KINDS
 
 # above any table's bucket count, so that a cursor can also encode the table
 CURSOR_TABLE_STRIDE: Final = 1 << 32
@@ -95,9 +95,9 @@ class ScriptTableAdapter(ReplicationAdapter):
     def scan(self, cursor: int, limit: int) -> tuple[list[tuple[bytes, bytes]], int]:
         """Scan all script tables one after another, with a single cursor."""
         number, bucket = divmod(cursor, CURSOR_TABLE_STRIDE)
-        rows, following = self._tables[number].scan(bucket, limit)
-        if following:
-            return rows, number * CURSOR_TABLE_STRIDE + following
+        rows, next_bucket = self._tables[number].scan(bucket, limit)
+        if next_bucket:
+            return rows, number * CURSOR_TABLE_STRIDE + next_bucket
         return rows, (number + 1) % len(self._tables) * CURSOR_TABLE_STRIDE
 
     def body_to_replicate(self, key: bytes, payload: bytes) -> bytes | None:
@@ -157,7 +157,9 @@ def open_replicated_table_store(
     child: ChildProcessContext, contents: Collection[str]
 ) -> ReplicatedTableStore:
     """Return a `ReplicatedTableStore` for the tables named in `contents`."""
-    wanted = [each.table_id for each in CONTENTS if each.table_id and each.name in contents]
+    wanted = [
+        each.table_id for each in REPLICATED_DATA_KINDS if each.table_id and each.name in contents
+    ]
     adapters = [ADAPTERS[table](child) for table in wanted]
     return ReplicatedTableStore(
         child.tables.changes, [each for each in adapters if each is not None]

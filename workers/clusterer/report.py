@@ -64,11 +64,11 @@ class ClusterStatusReporter:
         self._command_results = command_results  # results of control commands
         self._counters = topology.child.tables.slots.counters(topology.child.slot)
         self._reported_counts: dict[int, Counter[str]] = {}
-        self._health = HealthExchange(topology)
-        self._write_at = 0
-        self._watch_at = -1
-        self._is_new = False  # this node has never seen a peer
-        self._warned: dict[tuple[object, ...], int] = {}
+        self._health_exchange = HealthExchange(topology)
+        self._next_save_retry_at = 0
+        self._startup_grace_ends_at = -1
+        self._has_never_seen_peer = False  # this node has never seen a peer
+        self._last_warned_at: dict[tuple[object, ...], int] = {}
 
     def tick(self, now: int, wall: int) -> None:
         """Update the counters, the log, the saved state and the status page."""
@@ -76,7 +76,7 @@ class ClusterStatusReporter:
         self._update_counters(0, topology.bus.counters, BUS_COUNTERS)
         for number, cluster in topology.clusters.items():
             self._update_counters(number, cluster.wire.counters, CLUSTER_COUNTERS)
-            self._log(number, cluster)
+            self._log_cluster_events(number, cluster)
         for address in topology.bus.drain_rejected_addresses():
             self._warn(now, "cluster connection rejected", source=address)
         for node in topology.bus.drain_rejecting_peers():
@@ -87,66 +87,66 @@ class ClusterStatusReporter:
 
     def _warn(self, now: int, event: str, **who: object) -> None:
         """Log a warning at most once a minute, because a rejected peer retries every 2 seconds."""
-        self._warned = {
-            each: at for each, at in self._warned.items() if now - at < WARNING_INTERVAL_MS
+        self._last_warned_at = {
+            each: at for each, at in self._last_warned_at.items() if now - at < WARNING_INTERVAL_MS
         }
-        if (event, *who.values()) not in self._warned:
-            self._warned[event, *who.values()] = now
+        if (event, *who.values()) not in self._last_warned_at:
+            self._last_warned_at[event, *who.values()] = now
             self._topology.child.log.warning(event, **who)
 
-    def _update_counters(self, source: int, tallies: Counter[str], columns: dict[str, int]) -> None:
-        told = self._reported_counts.setdefault(source, Counter())
+    def _update_counters(self, source: int, counts: Counter[str], columns: dict[str, int]) -> None:
+        reported = self._reported_counts.setdefault(source, Counter())
         for name, column in columns.items():
-            if tallies[name] != told[name]:
-                self._counters.add(column, tallies[name] - told[name])
-                told[name] = tallies[name]
+            if counts[name] != reported[name]:
+                self._counters.add(column, counts[name] - reported[name])
+                reported[name] = counts[name]
 
-    def _log(self, number: int, cluster: Cluster) -> None:
+    def _log_cluster_events(self, cluster_id: int, cluster: Cluster) -> None:
         log = self._topology.child.log
         for event, detail in cluster.drain_log_events():
             if event in ERROR_EVENTS:
-                log.error(event, cluster=number, what=detail)
+                log.error(event, cluster=cluster_id, what=detail)
             elif event in WARNING_EVENTS:
-                log.warning(event, cluster=number, what=detail)
+                log.warning(event, cluster=cluster_id, what=detail)
             elif event in NOTICE_EVENTS:
-                log.notice(event, cluster=number, what=detail)
+                log.notice(event, cluster=cluster_id, what=detail)
             else:
-                log.info(event, cluster=number, what=detail)
+                log.info(event, cluster=cluster_id, what=detail)
 
     def _save_sync_state(self, now: int) -> None:
-        memory, clusters = self._topology.saved_state, self._topology.clusters
-        if memory.write_error and now >= self._write_at:
-            self._write_at = now + WRITE_RETRY_MS
-            memory.write()
+        saved_state, clusters = self._topology.saved_state, self._topology.clusters
+        if saved_state.write_error and now >= self._next_save_retry_at:
+            self._next_save_retry_at = now + WRITE_RETRY_MS
+            saved_state.write()
         synced = sorted(
             number for number, cluster in clusters.items() if cluster.anti_entropy.has_baseline
         )
-        if clusters and synced != memory.synced_clusters:
-            memory.synced_clusters = synced
-            memory.write()
+        if clusters and synced != saved_state.synced_clusters:
+            saved_state.synced_clusters = synced
+            saved_state.write()
 
     def _log_peer_changes(self, now: int, wall: int) -> None:
         """Add a history event when a peer is lost or returns, even across a restart."""
-        memory = self._topology.saved_state
+        saved_state = self._topology.saved_state
         links = [link for each in self._topology.clusters.values() for link in each.links.values()]
         reached = {link.peer for link in links if link.next_hop}
-        if self._watch_at < 0:
-            self._watch_at = now + STARTUP_GRACE_MS
-            self._is_new = memory.reachable_peers is None
-        before = {*(memory.reachable_peers or ())}
-        if now < self._watch_at:
-            if self._is_new and reached - before:  # seen for the first time
-                memory.reachable_peers = sorted(reached | before)
-                memory.write()
+        if self._startup_grace_ends_at < 0:
+            self._startup_grace_ends_at = now + STARTUP_GRACE_MS
+            self._has_never_seen_peer = saved_state.reachable_peers is None
+        before = {*(saved_state.reachable_peers or ())}
+        if now < self._startup_grace_ends_at:
+            if self._has_never_seen_peer and reached - before:  # seen for the first time
+                saved_state.reachable_peers = sorted(reached | before)
+                saved_state.write()
             return
         lost = before & {link.peer for link in links} - reached
         # log before saving, so that a crash repeats the event rather than losing it
         for node in sorted(lost | reached - before):
             kind = EventKind.NODE_LOST if node in lost else EventKind.NODE_BACK
             self._topology.child.log.add_to_history(HistoryEvent(kind, wall, b"node %d" % node))
-        if sorted(reached) != memory.reachable_peers:
-            memory.reachable_peers = sorted(reached)
-            memory.write()
+        if sorted(reached) != saved_state.reachable_peers:
+            saved_state.reachable_peers = sorted(reached)
+            saved_state.write()
 
     def _write_status_page(self, now: int, wall: int) -> None:
         topology = self._topology
@@ -156,7 +156,7 @@ class ClusterStatusReporter:
             "at": wall,
             "epoch": topology.saved_state.epoch,
             "answers": self._command_results,
-            HANDOVER_KEY: self._health.tick(now),
+            HANDOVER_KEY: self._health_exchange.tick(now),
             "clusters": [
                 self._cluster_entry(cluster, now) for cluster in topology.clusters.values()
             ],

@@ -16,14 +16,14 @@ from typing import Any, Final
 import orjson
 
 from workers.runtime.child import ChildProcessContext
-from workers.settings.contents import CONTENTS, TABLES
+from workers.settings.contents import REPLICATED_DATA_KINDS, TABLES
 
 STATE_FILE_NAME: Final = "cluster.json"
 
 MAX_EPOCH: Final = 1 << 62  # upper limit, so that an epoch always fits into a frame
 WRITE_RETRY_MS: Final = 5_000  # retry interval after a failed write
 
-Rows = list[list[str | None]]
+NodeRows = list[list[str | None]]
 SavedCommand = tuple[str, dict[str, Any]]  # command name and arguments
 
 
@@ -42,7 +42,7 @@ class ClustererSavedState:
     table_hash_seeds: list[int] = field(default_factory=list)
     synced_clusters: list[int] = field(default_factory=list)
     reachable_peers: list[int] | None = None  # the peers that were reachable
-    node_rows: Rows | None = None  # the node rows last read from the database
+    node_rows: NodeRows | None = None  # the node rows last read from the database
     # commands that persist until the server stops
     persistent_commands: list[SavedCommand] = field(default_factory=list)
     write_error: str = ""  # error message of the last failed write
@@ -50,7 +50,7 @@ class ClustererSavedState:
     def write(self) -> None:
         """Replace the state file atomically. A failure is logged once and retried later."""
         try:
-            self._replace()
+            self._write_atomically()
         except OSError as error:
             if not self.write_error:
                 self.child.log.error(
@@ -60,7 +60,7 @@ class ClustererSavedState:
         else:
             self.write_error = ""
 
-    def _replace(self) -> None:
+    def _write_atomically(self) -> None:
         beside = self.file.with_suffix(".new")
         data = {
             "epoch": self.epoch,
@@ -85,7 +85,7 @@ def load_saved_state(child: ChildProcessContext, wall: int) -> ClustererSavedSta
     process to its peers.
     """
     file = child.config.node.runtime_dir / STATE_FILE_NAME
-    before = _read(file)
+    before = _read_state_file(file)
     epoch, page = before.get("epoch"), child.tables.cluster
     known = epoch if isinstance(epoch, int) and epoch < MAX_EPOCH else 0
     last = 0 if page is None else page.clusterer_start_epoch()
@@ -101,7 +101,7 @@ def load_saved_state(child: ChildProcessContext, wall: int) -> ClustererSavedSta
         synced = before.get("synced")
         memory.synced_clusters = [each for each in _as_list(synced) if isinstance(each, int)]
     nodes = before.get("nodes")
-    if isinstance(nodes, list) and all(map(_is_row, nodes)):
+    if isinstance(nodes, list) and all(map(_is_node_row, nodes)):
         memory.node_rows = nodes
     memory.write()
     return memory
@@ -111,7 +111,7 @@ def read_table_hash_seeds(child: ChildProcessContext) -> list[int]:
     """Return the hash seed of each replicated table, which changes when it is recreated."""
     shared = [
         each.name
-        for each in CONTENTS
+        for each in REPLICATED_DATA_KINDS
         if each.table_id and child.config.is_content_replicated(each.name)
     ]
     scripts = child.tables.scripts.values() if TABLES in shared else ()
@@ -119,25 +119,25 @@ def read_table_hash_seeds(child: ChildProcessContext) -> list[int]:
     return [0 if table is None else table.seed for table in kept]
 
 
-def _as_list(found: object) -> list[Any]:
-    return found if isinstance(found, list) else []
+def _as_list(value: object) -> list[Any]:
+    return value if isinstance(value, list) else []
 
 
-def _is_row(row: object) -> bool:
+def _is_node_row(row: object) -> bool:
     return isinstance(row, list) and all(each is None or isinstance(each, str) for each in row)
 
 
-def _parse_commands(found: object) -> list[SavedCommand]:
-    orders: list[SavedCommand] = []
-    for each in _as_list(found):
+def _parse_commands(stored: object) -> list[SavedCommand]:
+    commands: list[SavedCommand] = []
+    for each in _as_list(stored):
         with suppress(ValueError, TypeError):
             name, arguments = each
             if isinstance(name, str) and isinstance(arguments, dict):
-                orders.append((name, arguments))
-    return orders
+                commands.append((name, arguments))
+    return commands
 
 
-def _read(file: Path) -> dict[str, Any]:
+def _read_state_file(file: Path) -> dict[str, Any]:
     try:
         found = orjson.loads(file.read_bytes())
     except (OSError, orjson.JSONDecodeError):

@@ -8,7 +8,8 @@ from proxy.shm.changes cimport ChangeRing
 from proxy.shm.table cimport SharedHashTable
 from workers.clusterer.adapter cimport ReplicationAdapter
 
-cdef int MAX_COMMIT_ATTEMPTS, PREFETCH_BATCH_SIZE, CURSOR_BITS, _LOST, _OVERRUN, _STRIPE, _WAITING
+cdef int MAX_COMMIT_ATTEMPTS, PREFETCH_BATCH_SIZE, CURSOR_BITS, _CHANGES_LOST, _RING_OVERRUN
+cdef int _RING_STRIPE_CHANGED, _RING_WAITING
 cdef long long CURSOR_MASK
 
 
@@ -16,10 +17,10 @@ cdef long long CURSOR_MASK
 cdef class ReplicatedTableStore:
     cdef readonly dict adapters, codecs
     cdef readonly tuple tables
-    cdef list _all
+    cdef list _all_adapters
     cdef readonly bytes body_before_merge
-    cdef ChangeReader _reader
-    cdef set _own_changes
+    cdef ChangeReader _change_reader
+    cdef set _own_change_positions
 
     @cython.locals(reader=ChangeReader, ring=ChangeRing, keys=list, state=int, table=int,
                    adapter=ReplicationAdapter, taken=Py_ssize_t)
@@ -30,7 +31,7 @@ cdef class ReplicatedTableStore:
     cdef int _encode_records(
         self, ReplicationAdapter adapter, list keys, ChangeEncoder encoder
     ) except -1
-    cdef _resume(self)
+    cdef _skip_to_ring_head(self)
     @cython.locals(adapter=ReplicationAdapter, records=SharedHashTable, payload=bytes)
     cpdef bytes read_record(self, int table, bytes key)
     @cython.locals(keys=list, adapter=ReplicationAdapter, table=int, key=bytes)

@@ -10,7 +10,7 @@ from proxy.cluster.frames import Record
 from proxy.cluster.store import CHANGES_LOST, ExpiryCutoffs
 from proxy.errors import LockTimeout
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.changes import OVERRUN, STRIPE, WAITING, ChangeRing
+from proxy.shm.changes import ENTRY_OVERWRITTEN, ENTRY_STRIPE_CHANGED, NO_ENTRY_YET, ChangeRing
 from proxy.versions.record_codec import RecordCodec, merge_peer_record
 from workers.clusterer.adapter import ReplicationAdapter
 
@@ -18,10 +18,10 @@ MAX_COMMIT_ATTEMPTS = 64  # high, so that a peer's change wins against a busy ph
 PREFETCH_BATCH_SIZE = 32  # records prefetched together
 CURSOR_BITS = 40  # the bits above these hold the table index
 CURSOR_MASK = 0xFF_FFFF_FFFF  # 1 << 40 would be computed as a C int
-_LOST = CHANGES_LOST
-_OVERRUN = OVERRUN
-_STRIPE = STRIPE
-_WAITING = WAITING
+_CHANGES_LOST = CHANGES_LOST
+_RING_OVERRUN = ENTRY_OVERWRITTEN
+_RING_STRIPE_CHANGED = ENTRY_STRIPE_CHANGED
+_RING_WAITING = NO_ENTRY_YET
 
 
 class ReplicatedTableStore:
@@ -32,33 +32,33 @@ class ReplicatedTableStore:
     """
 
     def __init__(self, changes: ChangeRing, adapters: list[ReplicationAdapter]) -> None:
-        self._all = adapters
+        self._all_adapters = adapters
         self.exclude_tables(set())
         self.codecs: dict[int, RecordCodec] = {each.table_id: each.codec for each in adapters}
         # the record body before the last `ReplicatedTableStore.merge_peer_record`
         self.body_before_merge: bytes | None = None
-        self._reader = ChangeReader(changes)
+        self._change_reader = ChangeReader(changes)
         # end positions of the ring entries for changes applied here
-        self._own_changes: set[int] = set()
+        self._own_change_positions: set[int] = set()
 
     def exclude_tables(self, tables: set[int]) -> None:
         """Set the tables that are not replicated because a peer does not support them.
 
         The given set replaces the previous one.
         """
-        shown = [adapter for adapter in self._all if adapter.table_id not in tables]
+        shown = [adapter for adapter in self._all_adapters if adapter.table_id not in tables]
         self.adapters = {adapter.table_id: adapter for adapter in shown}
         self.tables = tuple(sorted(self.adapters))
 
     @property
     def change_ring_position(self) -> int:
         """The read position in the change ring."""
-        return self._reader.position
+        return self._change_reader.position
 
     @property
     def at_end(self) -> bool:
         """True if the change ring has no unread entries."""
-        return self._reader.position == self._reader.ring.head_position
+        return self._change_reader.position == self._change_reader.ring.head_position
 
     def read_changes(self, limit: int, now: int, encoder: ChangeEncoder) -> int:
         """Pass the records that other processes have changed to `encoder`; return their number.
@@ -66,24 +66,24 @@ class ReplicatedTableStore:
         Return `CHANGES_LOST` if a full rescan is needed: the change ring has overflowed, or a
         writer has died and may have removed a record without a ring entry.
         """
-        reader = self._reader
+        reader = self._change_reader
         ring = reader.ring
         keys: list[bytes] = []
         adapter: ReplicationAdapter | None = None
         taken = 0
         while taken < limit:
             state = reader.read_next_entry(now)
-            if state == _WAITING:
+            if state == _RING_WAITING:
                 break
             table = ring.table
-            if state == _OVERRUN or (state == _STRIPE and table in self.adapters):
-                self._resume()
-                return _LOST
+            if state == _RING_OVERRUN or (state == _RING_STRIPE_CHANGED and table in self.adapters):
+                self._skip_to_ring_head()
+                return _CHANGES_LOST
             if adapter is None or adapter.table_id != table or len(keys) == PREFETCH_BATCH_SIZE:
                 self._encode_records(adapter, keys, encoder)
                 adapter = self.adapters.get(table)
-            if self._own_changes and ring.next_position in self._own_changes:
-                self._own_changes.discard(ring.next_position)
+            if self._own_change_positions and ring.next_position in self._own_change_positions:
+                self._own_change_positions.discard(ring.next_position)
             elif adapter is not None:
                 keys.append(ring.key)
                 taken += 1
@@ -107,9 +107,9 @@ class ReplicatedTableStore:
         keys.clear()
         return 0
 
-    def _resume(self) -> None:
-        self._reader.skip_to_ring_head()
-        self._own_changes.clear()
+    def _skip_to_ring_head(self) -> None:
+        self._change_reader.skip_to_ring_head()
+        self._own_change_positions.clear()
 
     def read_record(self, table: int, key: bytes) -> bytes | None:
         """Return a record's current body, or None if it does not exist."""
@@ -150,8 +150,8 @@ class ReplicatedTableStore:
             if merged is None:
                 return None
             if adapter.commit(key, stamp, payload, merged):
-                if not self._reader.skip_own_change(key, records.last_change_position):
-                    self._own_changes.add(records.last_change_position)
+                if not self._change_reader.skip_own_change(key, records.last_change_position):
+                    self._own_change_positions.add(records.last_change_position)
                 if ours is not None and adapter.codec.was_combined:
                     adapter.on_combined(key, ours, body)
                 return merged

@@ -20,7 +20,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
 from workers.tables.dialogs import opensips_hash_size
 
-HORIZON_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
+EXPIRY_CUTOFF_INTERVAL_MS: Final = 1_000  # interval for publishing the expiry cutoffs
 
 
 class SharingTagManager:
@@ -30,14 +30,14 @@ class SharingTagManager:
     """
 
     def __init__(self, child: ChildProcessContext, clusters: Mapping[int, Cluster]) -> None:
-        page = child.tables.cluster
-        assert page is not None
+        cluster_state = child.tables.cluster
+        assert cluster_state is not None
         self._log = child.log
-        self._page: SharedClusterState = page
+        self._cluster_state: SharedClusterState = cluster_state
         self._location = child.tables.location
         self._dialogs, self._config = child.tables.dialogs, child.config
         self._clusters = clusters
-        self._addresses: dict[str, Address] = {
+        self._virtual_ip_by_tag: dict[str, Address] = {
             name: ipaddress.ip_address(tag.address)
             for member in child.config.cluster.clusters
             for name, tag in member.tags.items()
@@ -46,13 +46,13 @@ class SharingTagManager:
         # whether each tag's address was local at the last check
         self._is_address_local: dict[str, bool] = {}
         # the peer that is active for a tag whose address is also local
-        self._conflicting_holder: dict[str, int] = {}
+        self._conflicting_active_node: dict[str, int] = {}
         # clusters whose tags have been restored after a restart
         self._restored_clusters: set[int] = set()
-        self._horizon_at = 0
-        self._watch = self._open() if self._addresses else None
+        self._next_cutoff_publish_at = 0
+        self._address_watcher = self._open_address_watcher() if self._virtual_ip_by_tag else None
 
-    def _open(self) -> NetlinkAddressWatcher | None:
+    def _open_address_watcher(self) -> NetlinkAddressWatcher | None:
         try:
             return NetlinkAddressWatcher()
         except OSError as error:
@@ -63,7 +63,7 @@ class SharingTagManager:
     @property
     def address_watch_fd(self) -> int:
         """A descriptor that is readable when addresses change, or -1 if none are watched."""
-        return -1 if self._watch is None else self._watch.fd
+        return -1 if self._address_watcher is None else self._address_watcher.fd
 
     def tick(self, now: int, wall: int) -> bool:
         """Update the sharing tags from the local addresses and the clusters, and publish them.
@@ -73,16 +73,16 @@ class SharingTagManager:
         for number, cluster in self._clusters.items():
             if number not in self._restored_clusters:
                 self._restored_clusters.add(number)
-                self._restore(cluster)
-        if self._watch is not None:
-            self._watch.read_pending_messages()
-            if self._watch.table.is_complete:
-                self._follow_addresses(self._watch, now, wall)
+                self._restore_tag_states(cluster)
+        if self._address_watcher is not None:
+            self._address_watcher.read_pending_messages()
+            if self._address_watcher.table.is_complete:
+                self._follow_virtual_ips(self._address_watcher, now, wall)
         self._take_over_tags(now, wall)
         changed = self.publish_tag_states()
-        if now >= self._horizon_at:
-            self._horizon_at = now + HORIZON_INTERVAL_MS
-            self._publish_horizon(wall)
+        if now >= self._next_cutoff_publish_at:
+            self._next_cutoff_publish_at = now + EXPIRY_CUTOFF_INTERVAL_MS
+            self._publish_expiry_cutoffs(wall)
         return changed
 
     @property
@@ -101,37 +101,42 @@ class SharingTagManager:
                 if link.next_hop and heard[node].last_seen_at != NEVER
             }
             for name in cluster.tags.names:
-                holder = cluster.tags.get(name).active_node
-                if holder not in {0, cluster.settings.node, *there}:
+                active_node = cluster.tags.get(name).active_node
+                if active_node not in {0, cluster.settings.node, *there}:
                     return False
-                if holder == 0 and self._is_address_local.get(name):
+                if active_node == 0 and self._is_address_local.get(name):
                     return False
         return True
 
-    def _restore(self, cluster: Cluster) -> None:
+    def _restore_tag_states(self, cluster: Cluster) -> None:
         """Restore a cluster's sharing tag states after the clusterer process has restarted.
 
         The previous process left the states in shared memory.
         """
         for name in cluster.tags.names:
             tag = name.encode()
-            epoch = self._page.tag_epoch(tag)
+            epoch = self._cluster_state.tag_epoch(tag)
             if epoch:
-                cluster.tags.restore_saved_state(name, epoch, _former_holder(self._page, tag))
-        self._page.set_clusterer_start_epoch(cluster.wire.epoch)
+                cluster.tags.restore_saved_state(
+                    name, epoch, _previously_active_node(self._cluster_state, tag)
+                )
+        self._cluster_state.set_clusterer_start_epoch(cluster.wire.epoch)
 
-    def _follow_addresses(self, watch: NetlinkAddressWatcher, now: int, wall: int) -> None:
-        for name, address in self._addresses.items():
-            here, was_here = watch.table.has_address(address), self._is_address_local.get(name)
+    def _follow_virtual_ips(self, watch: NetlinkAddressWatcher, now: int, wall: int) -> None:
+        for name, address in self._virtual_ip_by_tag.items():
+            is_ip_local, was_ip_local = (
+                watch.table.has_address(address),
+                self._is_address_local.get(name),
+            )
             cluster = next((b for b in self._clusters.values() if name in b.tags.names), None)
             if cluster is None:  # the cluster's nodes have not been loaded from the database yet
-                self._release_if_address_left(name, here)
+                self._release_if_address_left(name, is_ip_local)
                 continue
-            self._is_address_local[name] = here
+            self._is_address_local[name] = is_ip_local
             tag = cluster.tags.get(name)
-            acts = decide_tag_state(tag, cluster.settings.node, here, was_here)
+            acts = decide_tag_state(tag, cluster.settings.node, is_ip_local, was_ip_local)
             self._warn_on_split_brain(
-                name, address, tag.active_node if here and acts is None else 0, cluster
+                name, address, tag.active_node if is_ip_local and acts is None else 0, cluster
             )
             if acts:
                 self._log.notice("virtual IP acquired", address=address, tag=name)
@@ -141,17 +146,17 @@ class SharingTagManager:
                 cluster.deactivate_tag(name, now, wall)
 
     def _warn_on_split_brain(
-        self, name: str, address: Address, holder: int, cluster: Cluster
+        self, name: str, address: Address, active_node: int, cluster: Cluster
     ) -> None:
         """Log a warning if a virtual IP address is on this node while a peer is active for it.
 
-        This indicates a split brain. `holder` is the node that is active for the sharing tag
+        This indicates a split brain. `active_node` is the node that is active for the sharing tag
         `name`, or 0 if there is no conflict.
         """
-        other = holder if holder != cluster.settings.node else 0
-        if other and self._conflicting_holder.get(name, 0) != other:
+        other = active_node if active_node != cluster.settings.node else 0
+        if other and self._conflicting_active_node.get(name, 0) != other:
             self._log.warning("address is on two nodes", address=address, tag=name, node=other)
-        self._conflicting_holder[name] = other
+        self._conflicting_active_node[name] = other
 
     def _take_over_tags(self, now: int, wall: int) -> None:
         """Become active for the sharing tags of a peer that has shut down cleanly.
@@ -161,36 +166,43 @@ class SharingTagManager:
         """
         for cluster in self._clusters.values():
             for name in cluster.tags.names:
-                holder = cluster.tags.get(name).active_node
-                if name not in self._addresses and is_successor_node(cluster, holder, now):
-                    self._log.notice("sharing tag taken over", tag=name, node=holder)
+                active_node = cluster.tags.get(name).active_node
+                if name not in self._virtual_ip_by_tag and is_successor_node(
+                    cluster, active_node, now
+                ):
+                    self._log.notice("sharing tag taken over", tag=name, node=active_node)
                     cluster.activate_tag(name, now, wall)
 
-    def _release_if_address_left(self, name: str, here: bool) -> None:
+    def _release_if_address_left(self, name: str, is_ip_local: bool) -> None:
         tag = name.encode()
-        if not here and self._page.is_active_for_tag(tag):
-            self._log.warning("virtual IP lost", address=self._addresses[name], tag=name)
-            self._page.set_sharing_tag_state(tag, self._page.tag_epoch(tag), False)
+        if not is_ip_local and self._cluster_state.is_active_for_tag(tag):
+            self._log.warning("virtual IP lost", address=self._virtual_ip_by_tag[name], tag=name)
+            self._cluster_state.set_sharing_tag_state(
+                tag, self._cluster_state.tag_epoch(tag), False
+            )
 
     def publish_tag_states(self) -> bool:
         """Write the sharing tag states and sync status to shared memory for other processes.
 
         Return True if the state of a sharing tag has changed.
         """
-        page, changed = self._page, False
+        cluster_state, changed = self._cluster_state, False
         for number, cluster in self._clusters.items():
             for name in cluster.tags.names:
                 tag, known = name.encode(), cluster.tags.get(name)
                 acts = cluster.tags.is_active(name)
-                if (page.tag_epoch(tag), page.is_active_for_tag(tag)) != (known.epoch, acts):
-                    page.set_sharing_tag_state(tag, known.epoch, acts)
+                if (cluster_state.tag_epoch(tag), cluster_state.is_active_for_tag(tag)) != (
+                    known.epoch,
+                    acts,
+                ):
+                    cluster_state.set_sharing_tag_state(tag, known.epoch, acts)
                     changed = True
             synced = cluster.anti_entropy.is_synced()
-            if page.is_synced(number) != synced:
-                page.set_synced(number, synced)
+            if cluster_state.is_synced(number) != synced:
+                cluster_state.set_synced(number, synced)
         return changed
 
-    def _publish_horizon(self, wall: int) -> None:
+    def _publish_expiry_cutoffs(self, wall: int) -> None:
         """Tell the other processes, through shared memory, when replicated records may be deleted.
 
         The most conservative expiry cutoffs of all clusters are used. The dialog ID format is also
@@ -208,7 +220,7 @@ class SharingTagManager:
             for cluster in of_tables:
                 cluster.replication.is_low_on_space = crowded
             horizons = [cluster.replication.compute_expiry_cutoffs(wall) for cluster in of_tables]
-            self._page.set_expiry_cutoffs(
+            self._cluster_state.set_expiry_cutoffs(
                 min(each.tombstone_cutoff for each in horizons),
                 min(cluster.replication.fully_replicated_version() for cluster in of_tables),
                 max(each.replica_expiry_grace_s for each in horizons),
@@ -216,7 +228,7 @@ class SharingTagManager:
 
 
 def decide_tag_state(
-    tag: SharingTagState, node: int, here: bool, was_here: bool | None
+    tag: SharingTagState, node: int, is_ip_local: bool, was_ip_local: bool | None
 ) -> bool | None:
     """Decide whether this node activates a sharing tag that follows a virtual IP address.
 
@@ -225,19 +237,20 @@ def decide_tag_state(
     tag. A node that took the tag meanwhile, by its own address or by command, keeps it.
     """
     acts = tag.active_node == node
-    if not here:
+    if not is_ip_local:
         return False if acts else None
-    if not acts and (not was_here or tag.active_node == 0):
+    if not acts and (not was_ip_local or tag.active_node == 0):
         return True
     return None
 
 
-def is_successor_node(cluster: Cluster, leaver: int, now: int) -> bool:
-    """Return True if this node takes over the sharing tags of the departed node `leaver`.
+def is_successor_node(cluster: Cluster, departed_node: int, now: int) -> bool:
+    """Return True if this node takes over the sharing tags of the departed node `departed_node`.
 
-    That is the case if `leaver` shut down cleanly and this node has the lowest remaining node ID.
+    That is the case if `departed_node` shut down cleanly and this node has the lowest remaining
+    node ID.
     """
-    known = cluster.membership.peers.get(leaver)
+    known = cluster.membership.peers.get(departed_node)
     if (
         known is None
         or known.last_heartbeat is None
@@ -251,12 +264,12 @@ def is_successor_node(cluster: Cluster, leaver: int, now: int) -> bool:
     )
 
 
-def _former_holder(page: SharedClusterState, tag: bytes) -> int:
+def _previously_active_node(cluster_state: SharedClusterState, tag: bytes) -> int:
     """Return the node that was active for a sharing tag before the clusterer restarted, or 0.
 
     The result is derived from the cluster state in shared memory.
     """
-    if page.is_active_for_tag(tag):
-        return page.node
-    claimed_by = page.tag_epoch(tag) & NODE_MASK
-    return 0 if claimed_by == page.node else claimed_by
+    if cluster_state.is_active_for_tag(tag):
+        return cluster_state.node
+    claimed_by = cluster_state.tag_epoch(tag) & NODE_MASK
+    return 0 if claimed_by == cluster_state.node else claimed_by

@@ -18,7 +18,11 @@ from workers.clusterer.store import ReplicatedTableStore
 from workers.runtime.child import ChildProcessContext
 from workers.settings.cluster import ClusterMembershipSettings
 from workers.settings.cluster_rules import build_cluster_protocol_settings, gateway_quota_cluster_id
-from workers.settings.contents import CONTENTS, TABLE_CAPABILITIES, TABLES_ADDED_AFTER_0_1
+from workers.settings.contents import (
+    REPLICATED_DATA_KINDS,
+    TABLE_CAPABILITIES,
+    TABLES_ADDED_AFTER_0_1,
+)
 from workers.settings.value_types import Endpoint
 
 
@@ -35,18 +39,18 @@ class ClusterTopology:
         self.child = child
         self.bus = bus
         self.saved_state = saved_state
-        self.wake = wake  # wakes the main loop
+        self.wake_main_loop = wake  # wakes the main loop
         self.clock = HybridClock(child.config.cluster.max_clock_lead_seconds * 1_000)
         self.clusters: dict[int, Cluster] = {}
-        self.listeners: list[Callable[[Cluster], None]] = []  # called for each new cluster
+        self.on_cluster_created: list[Callable[[Cluster], None]] = []  # called for each new cluster
         self.stores: list[ReplicatedTableStore] = []
         self.nodes: list[ClusterNode] = []
         self.keys = dict(child.config.cluster.peer_keys)
         # (cluster, node) pairs disabled by an operator
         self.disabled_nodes: set[tuple[int, int]] = set()
-        self.anycast_messenger = AnycastRelay(child, self.clusters)
+        self.anycast_relay = AnycastRelay(child, self.clusters)
         if child.config.cluster.anycast:
-            self.listeners.append(self.anycast_messenger.register_frame_handlers)
+            self.on_cluster_created.append(self.anycast_relay.register_frame_handlers)
         self.ticked_at = 0  # time of the clusters' last tick
 
     def set_nodes(self, nodes: list[ClusterNode]) -> None:
@@ -75,7 +79,7 @@ class ClusterTopology:
         if not self.child.config.cluster.insecure:
             for node in sorted(set(urls) - set(self.keys)):
                 self.child.log.error("no public key for node", node=node)
-        self.wake()
+        self.wake_main_loop()
 
     def enabled_peers(self, cluster: int) -> list[ClusterNode]:
         """Return the enabled peers of a cluster."""
@@ -101,7 +105,9 @@ class ClusterTopology:
         member = next(each for each in config.cluster.clusters if each.id == cluster)
         contents = config.replicated_contents(member)
         return [
-            each.counter_type for each in CONTENTS if each.counter_type and each.name in contents
+            each.counter_type
+            for each in REPLICATED_DATA_KINDS
+            if each.counter_type and each.name in contents
         ]
 
     def _get_or_create_cluster(
@@ -120,11 +126,13 @@ class ClusterTopology:
         )
         synced = member.id in self.saved_state.synced_clusters
         members = self.child.tables.profiles
-        places = None
+        channel_counters = None
         if members is not None and member.id == gateway_quota_cluster_id(config):
-            places = SharedChannelCounters(self.child, members)
-        cluster = Cluster(settings, store, self.clock, self.saved_state.epoch, synced, places)
-        for listen in self.listeners:
+            channel_counters = SharedChannelCounters(self.child, members)
+        cluster = Cluster(
+            settings, store, self.clock, self.saved_state.epoch, synced, channel_counters
+        )
+        for listen in self.on_cluster_created:
             listen(cluster)
         self.stores.append(store)
         self.clusters[member.id] = cluster

@@ -119,7 +119,7 @@ def _timeout_message(folder: Path, timeout_s: float) -> str:
     return f"no response within {timeout_s:.0f} s."
 
 
-def _connect(folder: Path, until: float) -> socket.socket:
+def _connect(folder: Path, deadline: float) -> socket.socket:
     """Connect to the control socket, retrying while the server is starting.
 
     A starting server handles SIP before it accepts commands.
@@ -128,7 +128,7 @@ def _connect(folder: Path, until: float) -> socket.socket:
         try:
             return _connect_once(folder)
         except (FileNotFoundError, ConnectionRefusedError):
-            if time.monotonic() >= until or not is_runtime_dir_in_use(folder):
+            if time.monotonic() >= deadline or not is_runtime_dir_in_use(folder):
                 raise
         time.sleep(CONNECT_RETRY_S)
 

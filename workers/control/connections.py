@@ -34,7 +34,7 @@ class BufferedSocketStream:
         self._loop = asyncio.get_running_loop()
 
     async def read_until(self, delimiter: bytes, limit: int) -> bytes:
-        """Read up to and including the delimiter `delimiter`, or up to EOF if it never arrives.
+        """Read up to and including `delimiter`, or up to EOF if the delimiter never arrives.
 
         Raise `ReadLimitExceeded` if more than `limit` bytes precede the delimiter.
         """

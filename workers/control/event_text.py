@@ -8,7 +8,7 @@ from __future__ import annotations
 import time
 from typing import Final
 
-from proxy.dialog.profiles import PARKED
+from proxy.dialog.profiles import PARKED_PROFILE
 from proxy.dialog.rejection_sources import (
     DATABASE,
     FAULT,
@@ -33,7 +33,7 @@ from proxy.shm.event_ring import normalize_search_name
 from proxy.shm.history import EventKind, HistoryEvent
 from workers.control.commands.command import decode_for_json
 
-CANCELLED: Final = 487
+REQUEST_TERMINATED_STATUS: Final = 487
 # prefix of the commands that originate calls; a user would have a domain
 B2B_COMMAND_PREFIX: Final = b"b2b_"
 REJECTION_TEXTS: Final = {
@@ -51,7 +51,7 @@ REJECTION_TEXTS: Final = {
     FORBIDDEN_TARGET: "rejected locally: forbidden target, {said}",
     FORBIDDEN_REFER: "REFER rejected locally: {said}",
     POLICY: "rejected locally: {said}",
-    LIMIT + PARKED: "rejected locally: the parking slot is occupied",
+    LIMIT + PARKED_PROFILE: "rejected locally: the parking slot is occupied",
 }
 NAMED_REJECTION_TEXTS: Final = {
     GATEWAY: "rejected by gateway {name}: {said}",
@@ -95,20 +95,20 @@ PLAIN_FORMATTER: Final = HistoryEventFormatter()
 
 
 def format_event_sentence(
-    event: HistoryEvent, about: bytes, words: HistoryEventFormatter = PLAIN_FORMATTER
+    event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter = PLAIN_FORMATTER
 ) -> str:
     """Describe a history event in one English sentence.
 
-    `about` is the phone, address or Call-ID that the operator searched for. The sentence is worded
-    from its point of view, such as "bob called" in the history of the callee.
+    `search_term` is the phone, address or Call-ID that the operator searched for. The sentence is
+    worded from its point of view, such as "bob called" in the history of the callee.
     """
-    source = words.format_address(event.source) if event.source else "here"
+    source = formatter.format_address(event.source) if event.source else "here"
     if event.kind == EventKind.CALL:
-        told = _describe_call(event, about, words)
+        told = _describe_call(event, search_term, formatter)
     elif event.kind == EventKind.REFUSED:
-        told = f"registration {format_rejection_sentence(event, words)}, from {source}"
+        told = f"registration {format_rejection_sentence(event, formatter)}, from {source}"
     elif event.kind in EVENT_TEXTS:
-        agent = f" ({words.format_text(event.phrase)})" if event.phrase else ""
+        agent = f" ({formatter.format_text(event.phrase)})" if event.phrase else ""
         told = EVENT_TEXTS[EventKind(event.kind)].format(
             source=source, agent=agent, lasting=format_duration(event.seconds), node=event.node
         )
@@ -116,53 +116,65 @@ def format_event_sentence(
         told = f"event {event.kind}"
     if event.times > 1:
         told += f", {event.times} times since {format_clock_time(event.at_ms // 1_000)}"
-    if event.kind != EventKind.CALL and normalize_search_name(about) != normalize_search_name(
+    if event.kind != EventKind.CALL and normalize_search_name(search_term) != normalize_search_name(
         event.who
     ):
-        return f"{words.format_name(event.who)}: {told}"
+        return f"{formatter.format_name(event.who)}: {told}"
     return told
 
 
-def _describe_call(event: HistoryEvent, about: bytes, words: HistoryEventFormatter) -> str:
-    who, other = words.format_name(event.who), words.format_name(event.other)
-    is_by = b"@" in event.transferred_by and normalize_search_name(about) == normalize_search_name(
-        event.transferred_by
-    )
+def _describe_call(
+    event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter
+) -> str:
+    who, other = formatter.format_name(event.who), formatter.format_name(event.other)
+    is_by = b"@" in event.transferred_by and normalize_search_name(
+        search_term
+    ) == normalize_search_name(event.transferred_by)
     if is_by:
         told = f"transferred {who} to {other}"
-    elif about and normalize_search_name(about) == normalize_search_name(event.other):
+    elif search_term and normalize_search_name(search_term) == normalize_search_name(event.other):
         told = f"{who} called"
-    elif about and normalize_search_name(about) == normalize_search_name(event.who):
+    elif search_term and normalize_search_name(search_term) == normalize_search_name(event.who):
         told = f"called {other}"
     else:
         told = f"{who} called {other}"
     if event.transferred_by.startswith(B2B_COMMAND_PREFIX):
-        told += f", by the command {words.format_text(event.transferred_by)}"
+        told += f", by the command {formatter.format_text(event.transferred_by)}"
     elif event.transferred_by and not is_by:
-        told += f", transferred by {words.format_name(event.transferred_by)}"
+        told += f", transferred by {formatter.format_name(event.transferred_by)}"
     if event.code != 200:
-        return f"{told}: {format_rejection_sentence(event, words)}"
-    by = f", via {words.format_name(event.gateways.rpartition(b' ')[2])}" if event.gateways else ""
+        return f"{told}: {format_rejection_sentence(event, formatter)}"
+    by = (
+        f", via {formatter.format_name(event.gateways.rpartition(b' ')[2])}"
+        if event.gateways
+        else ""
+    )
     return f"{told}, talked for {format_duration(event.seconds)}{by}"
 
 
 def format_rejection_sentence(
-    event: HistoryEvent, words: HistoryEventFormatter = PLAIN_FORMATTER
+    event: HistoryEvent, formatter: HistoryEventFormatter = PLAIN_FORMATTER
 ) -> str:
     """Describe which party or check rejected a request, and with what response."""
-    said = f'{event.code} "{words.format_text(event.phrase)}"' if event.phrase else str(event.code)
+    said = (
+        f'{event.code} "{formatter.format_text(event.phrase)}"' if event.phrase else str(event.code)
+    )
     if event.details:
-        said += f" ({words.format_text(event.details)})"
+        said += f" ({formatter.format_text(event.details)})"
     if not event.refuser:
-        return "the caller cancelled" if event.code == CANCELLED else f"ended with {said}"
+        return (
+            "the caller cancelled"
+            if event.code == REQUEST_TERMINATED_STATUS
+            else f"ended with {said}"
+        )
     if event.refuser in REJECTION_TEXTS:
         return REJECTION_TEXTS[event.refuser].format(said=said)
     for kind, told in NAMED_REJECTION_TEXTS.items():
         if event.refuser.startswith(kind):
             name = event.refuser[len(kind) :]
-            shown = words.format_name(name) if kind == GATEWAY else words.format_text(name)
+            shown = formatter.format_name(name) if kind == GATEWAY else formatter.format_text(name)
             return told.format(name=shown, said=said)
-    return f"rejected ({words.format_text(event.refuser)}): {said}"
+    return f"rejected ({formatter.format_text(event.refuser)}): {said}"
 
 
 def format_duration(seconds: int) -> str:

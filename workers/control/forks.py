@@ -27,14 +27,14 @@ class ForkRunner:
         self._child = child
         # the parent's connections, which each fork closes
         self.inherited_servers: list[LimitedConnectionServer] = []
-        self._slots = asyncio.Semaphore(MAX_FORKS)
+        self._fork_semaphore = asyncio.Semaphore(MAX_FORKS)
 
     async def run_in_fork(self, work: Callable[[], bytes]) -> ResponseBody:
         """Run `work` in a fork and return its output.
 
         Raise OSError if the fork dies and TimeoutError if it takes too long.
         """
-        async with self._slots:
+        async with self._fork_semaphore:
             answer = os.memfd_create("answer")
             try:
                 pid = os.fork()
@@ -47,7 +47,7 @@ class ForkRunner:
             finally:
                 os.close(answer)
 
-    def _run_child(self, work: Callable[[], bytes], answer: int) -> NoReturn:
+    def _run_child(self, work: Callable[[], bytes], output_fd: int) -> NoReturn:
         """Run `work` in the forked child, write its output to the memfd and exit."""
         status = 1
         try:
@@ -55,7 +55,7 @@ class ForkRunner:
             self._child.disable_heartbeat()
             for each in self.inherited_servers:
                 each.close_in_child()
-            with os.fdopen(answer, "wb") as file:
+            with os.fdopen(output_fd, "wb") as file:
                 file.write(work())
             status = 0
         except Exception as error:  # noqa: BLE001 - its parent learns that there is no answer

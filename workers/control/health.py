@@ -41,8 +41,8 @@ CHECK_RETRY_S: Final = 0.02
 CHECK_TIMEOUT_S: Final = 1.0
 WATCH_INTERVAL_S: Final = 0.05  # polling interval when watching for a status change
 STARTING_REASON: Final = "the server is starting"
-RUNNABLE: Final = b"R"  # states of a process, as in proc(5)
-STOPPED: Final = b"T"
+PROCESS_STATE_RUNNABLE: Final = b"R"  # states of a process, as in proc(5)
+PROCESS_STATE_STOPPED: Final = b"T"
 
 
 class HealthStatus(enum.IntEnum):
@@ -95,13 +95,13 @@ def get_health_sources(tables: SharedTables) -> HealthSources:
     )
 
 
-def evaluate_health(pages: HealthSources, now_ms: int, wall_ms: int) -> HealthCheckResult:
+def evaluate_health(sources: HealthSources, now_ms: int, wall_ms: int) -> HealthCheckResult:
     """Evaluate a server's health from its shared memory. `now_ms` is monotonic time."""
-    if why := _not_serving_reason(pages, now_ms):
+    if why := _not_serving_reason(sources, now_ms):
         return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {why}")
-    storage = _read_json_page(pages.storage_status) if _has_process(pages, "storage") else {}
-    cluster = None if pages.cluster_status is None else _read_json_page(pages.cluster_status)
-    impairments = list_impairments(storage, pages.conditions)
+    storage = _read_json_page(sources.storage_status) if _has_process(sources, "storage") else {}
+    cluster = None if sources.cluster_status is None else _read_json_page(sources.cluster_status)
+    impairments = list_impairments(storage, sources.conditions)
     why = "; ".join(each.reason for each in impairments)
     if cluster and cluster.get(HANDOVER_KEY) and not _is_stale(cluster, wall_ms):
         why = why or _not_synced_reason(storage, cluster, wall_ms)
@@ -115,9 +115,9 @@ def evaluate_health(pages: HealthSources, now_ms: int, wall_ms: int) -> HealthCh
     return HealthCheckResult(HealthStatus.SERVING, "serving")
 
 
-def current_health(pages: HealthSources) -> HealthCheckResult:
+def current_health(sources: HealthSources) -> HealthCheckResult:
     """Evaluate a server's health from its shared memory at the current time."""
-    return evaluate_health(pages, monotonic_ms(), wall_ms())
+    return evaluate_health(sources, monotonic_ms(), wall_ms())
 
 
 def check_health(folder: Path) -> HealthCheckResult:
@@ -176,7 +176,7 @@ def is_server_frozen(folder: Path) -> bool:
     is_alone = (
         _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_MS
     )
-    return state == STOPPED or (is_alone and state != RUNNABLE)
+    return state == PROCESS_STATE_STOPPED or (is_alone and state != PROCESS_STATE_RUNNABLE)
 
 
 def _process_state(pid: int) -> bytes:
@@ -213,33 +213,33 @@ def _open_health_sources(folder: Path) -> HealthSources:
 # -- Serving checks --------------------------------------------------------------------------------
 
 
-def _not_serving_reason(pages: HealthSources, now_ms: int) -> str:
+def _not_serving_reason(sources: HealthSources, now_ms: int) -> str:
     """Return the reason why the node cannot serve SIP traffic, or "" if it can."""
-    if pages.worker_table.is_stopping:
+    if sources.worker_table.is_stopping:
         return "the server is stopping"
-    silences = _heartbeat_ages_ms(pages, now_ms)
+    silences = _heartbeat_ages_ms(sources, now_ms)
     if not silences:
         return STARTING_REASON
-    if frozen_ms := _frozen_ms(pages, now_ms):
+    if frozen_ms := _frozen_ms(sources, now_ms):
         return f"no heartbeat from any process for {frozen_ms / 1_000:.1f} s"
     place, longest = max(silences.items(), key=lambda each: each[1])
     if longest >= WORKER_HUNG_MS:
-        role = pages.process_table.read_row(FIRST_WORKER_ROW + place).role
+        role = sources.process_table.read_row(FIRST_WORKER_ROW + place).role
         return f"no heartbeat from {role} for {longest / 1_000:.1f} s"
-    supervisor = pages.process_table.read_row(0)
+    supervisor = sources.process_table.read_row(0)
     if _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_MS:
         return "the supervisor is frozen, so crashed processes are not restarted"
-    return database_not_loaded_reason(pages)
+    return database_not_loaded_reason(sources)
 
 
-def database_not_loaded_reason(pages: HealthSources) -> str:
+def database_not_loaded_reason(sources: HealthSources) -> str:
     """Return why the node is still waiting for its initial database load, or "" if it is not.
 
     A node does not wait if it has no storage process or if all its databases are down.
     """
-    if not _has_process(pages, "storage"):
+    if not _has_process(sources, "storage"):
         return ""
-    storage = _read_json_page(pages.storage_status)
+    storage = _read_json_page(sources.storage_status)
     away = storage and all(each["state"] == "down" for each in storage["databases"])
     return (
         ""
@@ -248,25 +248,25 @@ def database_not_loaded_reason(pages: HealthSources) -> str:
     )
 
 
-def _frozen_ms(pages: HealthSources, now_ms: int) -> int:
+def _frozen_ms(sources: HealthSources, now_ms: int) -> int:
     """Return for how many milliseconds all workers have been frozen, or 0 if they are not frozen.
 
     They count as frozen once none of them has sent a heartbeat within a time limit. The limit is
     longer while the supervisor is alive, because all workers may be running a slow policy at once.
     """
-    workers_ms = min(_heartbeat_ages_ms(pages, now_ms).values(), default=0)
-    supervisor = pages.process_table.read_row(0)
+    workers_ms = min(_heartbeat_ages_ms(sources, now_ms).values(), default=0)
+    supervisor = sources.process_table.read_row(0)
     is_quiet = _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= ALL_FROZEN_MS
     return workers_ms if workers_ms >= (ALL_FROZEN_MS if is_quiet else WORKERS_FROZEN_MS) else 0
 
 
-def _heartbeat_ages_ms(pages: HealthSources, now_ms: int) -> dict[int, int]:
+def _heartbeat_ages_ms(sources: HealthSources, now_ms: int) -> dict[int, int]:
     """Return the heartbeat age in milliseconds of each serving worker, by worker slot."""
-    places, found = pages.worker_table, {}
+    places, found = sources.worker_table, {}
     for place in range(MAX_WORKER_SLOTS):
         if places.get_command(place) is not WorkerCommand.SERVE:
             continue
-        row = pages.process_table.read_row(FIRST_WORKER_ROW + place)
+        row = sources.process_table.read_row(FIRST_WORKER_ROW + place)
         if places.phase(place) is WorkerPhase.SERVING and _has_heartbeat(row):
             found[place] = max(0, now_ms - row.last_heartbeat_at)
     return found
@@ -287,21 +287,25 @@ def _is_stale(cluster_status: dict[str, Any], wall_ms: int) -> bool:
     return bool(wall_ms - cluster_status["at"] > CLUSTER_STATUS_STALE_MS)
 
 
-def _not_synced_reason(storage: dict[str, Any], known: dict[str, Any] | None, wall_ms: int) -> str:
+def _not_synced_reason(
+    storage_status: dict[str, Any], cluster_status: dict[str, Any] | None, wall_ms: int
+) -> str:
     """Return the reason why this node may be missing data, or "" if it is in sync.
 
-    `storage` and `known` are the status pages of the storage process and the clusterer, if any.
+    The arguments include the status that the storage process and the clusterer have published, if
+    those processes exist.
     """
-    if storage.get("away"):
+    if storage_status.get("away"):
         return "no database is reachable"
-    if known is None:
+    if cluster_status is None:
         return ""
-    if not known:
+    if not cluster_status:
         return "the other nodes have not been contacted yet"
-    if _is_stale(known, wall_ms):
-        return f"no cluster status update for {(wall_ms - known['at']) / 1_000:.0f} s"
+    if _is_stale(cluster_status, wall_ms):
+        return f"no cluster status update for {(wall_ms - cluster_status['at']) / 1_000:.0f} s"
     reasons = (
-        _cluster_unsynced_reason(each["status"], each.get("tags", ())) for each in known["clusters"]
+        _cluster_unsynced_reason(each["status"], each.get("tags", ()))
+        for each in cluster_status["clusters"]
     )
     return next(filter(None, reasons), "")
 
@@ -321,8 +325,10 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
     return ""
 
 
-def _has_process(pages: HealthSources, role: str) -> bool:
-    return any(pages.process_table.read_row(row).role == role for row in range(1, FIRST_WORKER_ROW))
+def _has_process(sources: HealthSources, role: str) -> bool:
+    return any(
+        sources.process_table.read_row(row).role == role for row in range(1, FIRST_WORKER_ROW)
+    )
 
 
 def _read_json_page(page: SharedByteString) -> dict[str, Any]:

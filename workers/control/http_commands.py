@@ -23,7 +23,7 @@ from workers.control.commands import CommandRegistry
 from workers.control.forks import ForkRunner, ResponseBody
 from workers.control.health import current_health, get_health_sources
 from workers.control.http_endpoint import (
-    CHALLENGE,
+    BASIC_CHALLENGE,
     READ_METHODS,
     HttpEndpoint,
     HttpRejection,
@@ -33,7 +33,7 @@ from workers.control.http_endpoint import (
     own_host_names,
     request_path,
 )
-from workers.control.markup import STYLE
+from workers.control.markup import STYLESHEET
 from workers.control.status_page import StatusPage, run_button_action
 from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
@@ -44,7 +44,7 @@ MI_PATHS: Final = {b"/mi", b"/mi/"}
 STATUS_PAGE_PATH: Final = b"/"
 JSON: Final = "application/json"
 HTML: Final = "text/html; charset=utf-8"
-_STYLE_HASH: Final = base64.b64encode(hashlib.sha256(STYLE.encode()).digest()).decode()
+_STYLE_HASH: Final = base64.b64encode(hashlib.sha256(STYLESHEET.encode()).digest()).decode()
 SECURITY_HEADERS: Final = (
     (
         "Content-Security-Policy",
@@ -77,7 +77,7 @@ class HttpCommandEndpoint(HttpEndpoint):
     ) -> None:
         super().__init__(address, child.log)
         self._child = child
-        self._run, self._commands, self._forks = run, commands, forks
+        self._handle_rpc, self._commands, self._forks = run, commands, forks
         settings = child.config.control
         self._expected_authorization = b""
         if settings.password:
@@ -97,7 +97,7 @@ class HttpCommandEndpoint(HttpEndpoint):
             raise HttpRejection(HTTPStatus.FORBIDDEN)
         given = headers.get(b"authorization", b"")
         if self._expected_authorization and not given:
-            raise HttpRejection(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=CHALLENGE)
+            raise HttpRejection(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=BASIC_CHALLENGE)
         if self._expected_authorization and not hmac.compare_digest(
             given, self._expected_authorization
         ):
@@ -135,7 +135,7 @@ class HttpCommandEndpoint(HttpEndpoint):
                 raise HttpRejection(HTTPStatus.INTERNAL_SERVER_ERROR, reason) from None
         if not body.strip():
             raise HttpRejection(HTTPStatus.BAD_REQUEST)
-        if answer := await self._run(body):
+        if answer := await self._handle_rpc(body):
             return HttpResponse(HTTPStatus.OK, answer, JSON)
         return HttpResponse(HTTPStatus.ACCEPTED, b"")
 
@@ -154,10 +154,10 @@ class HttpCommandEndpoint(HttpEndpoint):
         return HttpResponse(HTTPStatus.OK, await ask(rendered), HTML, SECURITY_HEADERS)
 
 
-def _basic_auth_username(login: bytes) -> str:
+def _basic_auth_username(authorization: bytes) -> str:
     """Return the username from a Basic Authorization header, or "" if it is malformed."""
     try:
-        plain = base64.b64decode(login.partition(b" ")[2])
+        plain = base64.b64decode(authorization.partition(b" ")[2])
     except ValueError:
         return ""
     return plain.partition(b":")[0].decode("utf-8", "replace")

@@ -33,10 +33,10 @@ TEXT_PLAIN: Final = "text/plain; charset=utf-8"
 CONTINUE: Final = HTTPStatus.CONTINUE
 READ_METHODS: Final = (b"GET", b"HEAD")
 END_OF_HEADERS: Final = re.compile(rb"\n\r?\n")
-HOST: Final = re.compile(rb"\nhost:", re.IGNORECASE)
+HOST_HEADER_PATTERN: Final = re.compile(rb"\nhost:", re.IGNORECASE)
 MAX_BODY_CHUNKS: Final = 2_048  # chunks in one request body
 YIELD_AFTER_CHUNKS: Final = 32  # yield to the event loop after this many chunks
-CHALLENGE: Final = 'Basic realm="sipherd"'
+BASIC_CHALLENGE: Final = 'Basic realm="sipherd"'
 AUTH_FAILURE_DELAY_S: Final = 1.0  # delay after a wrong password
 # concurrent delays per source; at this limit its passwords are not checked
 MAX_AUTH_DELAYS: Final = 8
@@ -47,14 +47,14 @@ BACKLOG: Final = 128
 
 
 async def _keep_listening(
-    address: Endpoint, connections: LimitedConnectionServer, events: tuple[str, str], log: Log
+    address: Endpoint, connections: LimitedConnectionServer, log_messages: tuple[str, str], log: Log
 ) -> None:
     """Listen on `address` until cancelled, retrying while it is in use or unavailable.
 
-    `events` holds the log messages for success and failure. A failure is not fatal, because the
-    same process also serves `sipherd ctl`.
+    `log_messages` holds the log messages for success and failure. A failure is not fatal, because
+    the same process also serves `sipherd ctl`.
     """
-    served, not_served = events
+    served, not_served = log_messages
     told, listener = "", None
     while True:
         try:
@@ -98,7 +98,7 @@ class HttpRejection(Exception):
 class HttpWrongPassword(HttpRejection):
     """A 401 response to an HTTP request with wrong credentials."""
 
-    def __init__(self, user: str, challenge: str = CHALLENGE) -> None:
+    def __init__(self, user: str, challenge: str = BASIC_CHALLENGE) -> None:
         super().__init__(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=challenge)
         self.user = user
 
@@ -108,7 +108,7 @@ def own_host_names(config: Config) -> tuple[str, ...]:
     return socket.gethostname().lower(), *config.node.domains
 
 
-def check_host_header(host: bytes, own: Iterable[str]) -> None:
+def check_host_header(host: bytes, local_names: Iterable[str]) -> None:
     """Reject a Host header that could be used for DNS rebinding.
 
     IP addresses, names without a dot and names within the server's own domains are accepted,
@@ -116,7 +116,7 @@ def check_host_header(host: bytes, own: Iterable[str]) -> None:
     """
     # an IPv6 literal is cut at its first colon
     name = host.decode("ascii", "replace").lower().partition(":")[0]
-    if "." in name and not any(f".{name}".endswith(f".{each}") for each in own):
+    if "." in name and not any(f".{name}".endswith(f".{each}") for each in local_names):
         try:
             ipaddress.ip_address(name)
         except ValueError:
@@ -139,7 +139,9 @@ class HttpEndpoint(ABC):
         self.connections = LimitedConnectionServer(
             str(address), self.max_connections, self.handle_connection, log
         )
-        self._auth_delays: Counter[int] = Counter()  # active wrong-password delays, by source
+        self._auth_delays_by_source: Counter[int] = (
+            Counter()
+        )  # active wrong-password delays, by source
 
     @abstractmethod
     def check_request(self, request: h11.Request) -> None:
@@ -190,7 +192,7 @@ class HttpEndpoint(ABC):
     def _throttle_and_check(self, request: h11.Request, stream: BufferedSocketStream) -> None:
         """Validate a request, replying 429 to a source with too many recent wrong passwords."""
         is_login = any(name == b"authorization" for name, _ in request.headers)
-        if is_login and self._auth_delays[_source_key(stream)] >= MAX_AUTH_DELAYS:
+        if is_login and self._auth_delays_by_source[_source_key(stream)] >= MAX_AUTH_DELAYS:
             raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, Retry_After="1")
         self.check_request(request)
 
@@ -202,7 +204,7 @@ class HttpEndpoint(ABC):
         """
         self._log.warning("login refused", source=stream.source, user=user, reason="wrong password")
         source = _source_key(stream)
-        self._auth_delays[source] += 1
+        self._auth_delays_by_source[source] += 1
         self.connections.mark_for_eviction(stream)
         # Use a timer that outlives the connection, which the client could get evicted by opening
         # others.
@@ -210,9 +212,9 @@ class HttpEndpoint(ABC):
         await asyncio.sleep(AUTH_FAILURE_DELAY_S)
 
     def _end_auth_delay(self, source: int) -> None:
-        self._auth_delays[source] -= 1
-        if not self._auth_delays[source]:
-            del self._auth_delays[source]
+        self._auth_delays_by_source[source] -= 1
+        if not self._auth_delays_by_source[source]:
+            del self._auth_delays_by_source[source]
 
 
 def _source_key(stream: BufferedSocketStream) -> int:
@@ -241,7 +243,7 @@ async def _read_request(stream: BufferedSocketStream, http: h11.Connection) -> h
         head += piece
     if end is None or end.end() > MAX_HEADER_BYTES:
         raise HttpRejection(HTTPStatus.REQUEST_HEADER_FIELDS_TOO_LARGE)
-    if not HOST.search(head, 0, end.end()):
+    if not HOST_HEADER_PATTERN.search(head, 0, end.end()):
         at = head.index(b"\n") + 1
         head[at:at] = b"Host:\r\n"
     http.receive_data(bytes(head))
@@ -285,21 +287,21 @@ async def _drain(stream: BufferedSocketStream) -> None:
 
 
 def _serialize_response(
-    http: h11.Connection, answer: HttpResponse, has_body: bool
+    http: h11.Connection, response: HttpResponse, has_body: bool
 ) -> Iterator[ResponseBody]:
     """Serialize an HTTP response into the byte chunks to send."""
     headers = [
-        ("Content-Type", answer.content_type),
-        ("Content-Length", str(len(answer.body))),
+        ("Content-Type", response.content_type),
+        ("Content-Length", str(len(response.body))),
         ("Connection", "close"),
-        *answer.headers,
+        *response.headers,
     ]
-    status = answer.status
+    status = response.status
     if status == HTTPStatus.NO_CONTENT:  # RFC 9110 §8.6
         del headers[:2]
     head = h11.Response(status_code=status, headers=headers, reason=status.phrase)
     yield http.send(head) or b""
-    if has_body and answer.body:
-        data: Any = answer.body  # any buffer that a socket accepts
+    if has_body and response.body:
+        data: Any = response.body  # any buffer that a socket accepts
         yield from http.send_with_data_passthrough(h11.Data(data=data)) or ()
     yield http.send(h11.EndOfMessage()) or b""

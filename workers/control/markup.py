@@ -12,9 +12,9 @@ from proxy.shm.event_ring import strip_port
 from proxy.tracing.message_store import TracedMessage
 from workers.control.commands.command import decode_for_json
 from workers.control.event_text import HistoryEventFormatter
-from workers.runtime.day_samples import DAY_S, STEP_S, Sample
+from workers.runtime.day_samples import DAY_S, SAMPLE_INTERVAL_S, Sample
 
-STYLE: Final = """
+STYLESHEET: Final = """
 :root{color-scheme:light dark;--ink:#1d2733;--dim:#5c6b7a;--line:#dde3e9;--paper:#fff;
 --soft:#f4f6f8;--good:#1b7f4b;--bad:#b3261e;--wait:#9a6700;--link:#1a5fb4}
 @media(prefers-color-scheme:dark){:root{--ink:#e3e8ed;--dim:#9aa8b5;--line:#2f3a45;
@@ -59,7 +59,7 @@ pre{text-align:left;font-size:.8rem;white-space:pre-wrap;margin:.4rem 0;color:va
 """
 Row = Sequence[str]  # each cell is HTML
 WIDTH, HEIGHT = 288, 40
-GAP_S: Final = 3 * STEP_S  # a longer interval between samples is drawn as a gap
+CHART_GAP_S: Final = 3 * SAMPLE_INTERVAL_S  # a longer interval between samples is drawn as a gap
 CHART_SERIES: Final = (("Calls", 1, ""), ("Phones", 2, ""), ("Failures", 3, " class=bad"))
 FAILURE_CLASSES: Final = b"456"  # first digits of failure status codes
 
@@ -107,14 +107,16 @@ def render_colored_state(state: str, is_good: object) -> str:
     return f"<span class={'good' if is_good else 'bad'}>{escape_html(state)}</span>"
 
 
-def render_table(title: str, names: Iterable[str], rows: Sequence[Row], kind: str = "plain") -> str:
+def render_table(
+    title: str, column_names: Iterable[str], rows: Sequence[Row], css_class: str = "plain"
+) -> str:
     """Render a titled table of HTML cells, or "" if there are no rows."""
     if not rows:
         return ""
-    head = "".join(f"<th scope=col>{name}" for name in names)
+    head = "".join(f"<th scope=col>{name}" for name in column_names)
     body = "".join(f"<tr>{''.join(f'<td>{cell}' for cell in row)}" for row in rows)
     return (
-        f"<h2>{title}</h2><div class=wide><table class={kind}>"
+        f"<h2>{title}</h2><div class=wide><table class={css_class}>"
         f"<thead><tr>{head}</thead><tbody>{body}</table></div>"
     )
 
@@ -164,7 +166,7 @@ def render_svg_path(points: list[tuple[int, int]], maximum: int) -> str:
     for second, value in points:
         x = second * WIDTH / DAY_S
         y = HEIGHT - 1 - value * (HEIGHT - 3) / max(maximum, 1)
-        if second - before > GAP_S:
+        if second - before > CHART_GAP_S:
             steps.append(f"M{max(0, x - 1):.1f} {y:.1f}")
         steps.append(f"L{x:.1f} {y:.1f}")
         before = second
@@ -188,18 +190,18 @@ def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:
     )
 
 
-def _render_ladder_row(message: TracedMessage, sides: list[bytes], first_us: int) -> str:
+def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], first_us: int) -> str:
     """Render one message of a ladder diagram as an arrow between two columns."""
-    source, to = sides.index(message.source), sides.index(message.destination)
+    source, to = column_addresses.index(message.source), column_addresses.index(message.destination)
     left, right = min(source, to), max(source, to)
     line = message.data.partition(b"\r\n")[0]
-    is_answer = line.startswith(b"SIP/2.0 ")
-    words = line[8:] if is_answer else line.partition(b" ")[0]
-    arrow = f"{decode_for_json(words)} →" if source <= to else f"← {decode_for_json(words)}"
-    kind = " bad" if is_answer and line[8:9] in FAILURE_CLASSES else ""
+    is_response = line.startswith(b"SIP/2.0 ")
+    label = line[8:] if is_response else line.partition(b" ")[0]
+    arrow = f"{decode_for_json(label)} →" if source <= to else f"← {decode_for_json(label)}"
+    kind = " bad" if is_response and line[8:9] in FAILURE_CLASSES else ""
     raw = "\n".join(escape_html(each) for each in decode_for_json(message.data).splitlines())
     before = f"<td colspan={2 * left + 1}>"
-    after = f"<td colspan={2 * (len(sides) - right) - 1}>"
+    after = f"<td colspan={2 * (len(column_addresses) - right) - 1}>"
     return (
         f"<tr><td>{format_message_time(message.timestamp_us, first_us)}{before}"
         f"<td class='way{kind}' colspan={max(1, 2 * (right - left))}>"

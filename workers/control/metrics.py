@@ -34,7 +34,7 @@ from proxy.shm.gateway_table import (
     CALLS_ATTEMPTED,
     CALLS_RINGING,
     DOWN,
-    OTHER_CODES,
+    OTHER_STATUS_FAILURES,
     OVER_CALL_LIMIT,
     OVER_CPS_LIMIT,
     POST_DIAL_DELAY_MS,
@@ -64,21 +64,21 @@ from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import QUEUES, format_proc_net_address, read_proc_file
 from workers.system.version import VERSION
 
-Value = float | bool | None  # None: no sample at the moment
-Row = dict[str, Any]
-Column = tuple[str, str, Callable[[Row], Value]]
+SampleValue = float | bool | None  # None: no sample at the moment
+StatusRow = dict[str, Any]
+GaugeDefinition = tuple[str, str, Callable[[StatusRow], SampleValue]]
 
-PREFIX: Final = "sipherd"
+METRIC_NAME_PREFIX: Final = "sipherd"
 INVALID_NAME_CHARS: Final = re.compile(r"[^a-zA-Z0-9_]")
 
 # Metrics for one database of `db_status`, one cluster of `cluster_status` and one peer.
-DATABASE_METRICS: Final[tuple[Column, ...]] = (
+DATABASE_METRICS: Final[tuple[GaugeDefinition, ...]] = (
     ("up", "1 if the database is reachable.", lambda row: row["state"] == "up"),
     ("in_use", "1 if the database is being written to.", lambda row: row["in_use"]),
     ("current", "1 if all changes have been written to the database.", lambda row: row["current"]),
     ("pending", "Records waiting to be written to the database.", lambda row: row["pending"]),
 )
-CLUSTER_METRICS: Final[tuple[Column, ...]] = (
+CLUSTER_METRICS: Final[tuple[GaugeDefinition, ...]] = (
     ("synced", "1 if this node is synchronised with the cluster.", lambda row: row["synced"]),
     ("records", "Replicated records.", lambda row: row["records"]),
     (
@@ -87,7 +87,7 @@ CLUSTER_METRICS: Final[tuple[Column, ...]] = (
         lambda row: row["tombstones"],
     ),
 )
-PEER_METRICS: Final[tuple[Column, ...]] = (
+PEER_METRICS: Final[tuple[GaugeDefinition, ...]] = (
     (
         "up",
         "1 if the peer is reachable, directly or through another node.",
@@ -143,16 +143,18 @@ class GatewayMetricsCollector:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
-        self._table = child.tables.gateways
-        self._source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
+        self._state_table = child.tables.gateways
+        self._gateway_definitions = GatewayDefinitionSource(
+            child.config.node.runtime_dir, child.tables.gateways
+        )
 
     def collect(self) -> Iterator[Metric]:
         """Yield the gateway metric families, each with one sample per gateway."""
-        self._source.reload_if_changed(self._child.config.gateways)
+        self._gateway_definitions.reload_if_changed(self._child.config.gateways)
         rows = {
             entry.name: row
-            for entry in unique_gateway_entries(self._source.groups)
-            if (row := self._table.find_row(entry.name.encode())) >= 0
+            for entry in unique_gateway_entries(self._gateway_definitions.groups)
+            if (row := self._state_table.find_row(entry.name.encode())) >= 0
         }
         yield self._gauge(
             "up", "1 if the gateway is responding.", rows, lambda row: not self._is_down(row)
@@ -174,19 +176,21 @@ class GatewayMetricsCollector:
         for title, (count, about) in GATEWAY_COUNTERS.items():
             family = CounterMetricFamily(f"sipherd_gateway_{title}", about, labels=["gateway"])
             for name, row in rows.items():
-                family.add_metric([name], self._table.read_counter(row, count))
+                family.add_metric([name], self._state_table.read_counter(row, count))
             yield family
         yield self._post_dial_delays(rows)
-        yield self._failures(rows)
+        yield self._failure_counters(rows)
 
     def _is_down(self, row: int) -> bool:
-        return self._table.read_u32(row, DOWN) != 0
+        return self._state_table.read_u32(row, DOWN) != 0
 
     def _is_enabled(self, row: int) -> bool:
-        return not self._table.is_disabled(row)
+        return not self._state_table.is_disabled(row)
 
-    def _gauge(self, title: str, about: str, rows: dict[str, int], value: RowPredicate) -> Metric:
-        family = GaugeMetricFamily(f"sipherd_gateway_{title}", about, labels=["gateway"])
+    def _gauge(
+        self, metric_name: str, help_text: str, rows: dict[str, int], value: RowPredicate
+    ) -> Metric:
+        family = GaugeMetricFamily(f"sipherd_gateway_{metric_name}", help_text, labels=["gateway"])
         for name, row in rows.items():
             family.add_metric([name], float(value(row)))
         return family
@@ -196,9 +200,9 @@ class GatewayMetricsCollector:
         family = GaugeMetricFamily(
             "sipherd_gateway_capacity", "Concurrent call limit of the gateway.", labels=["gateway"]
         )
-        for entry in unique_gateway_entries(self._source.groups):
+        for entry in unique_gateway_entries(self._gateway_definitions.groups):
             if entry.calls and entry.name in rows:
-                resized = self._table.read_u32(rows[entry.name], CALL_LIMIT_OVERRIDE)
+                resized = self._state_table.read_u32(rows[entry.name], CALL_LIMIT_OVERRIDE)
                 family.add_metric([entry.name], resized - 1 if resized else entry.calls)
         return family
 
@@ -210,19 +214,21 @@ class GatewayMetricsCollector:
             labels=["gateway"],
         )
         for name, row in rows.items():
-            family.add_metric([name], self._table.read_counter(row, POST_DIAL_DELAY_MS) / 1_000)
+            family.add_metric(
+                [name], self._state_table.read_counter(row, POST_DIAL_DELAY_MS) / 1_000
+            )
         return family
 
-    def _failures(self, rows: dict[str, int]) -> Metric:
+    def _failure_counters(self, rows: dict[str, int]) -> Metric:
         family = CounterMetricFamily(
             "sipherd_gateway_failures",
             "Failed calls to the gateway, by status code.",
             labels=["gateway", "code"],
         )
         for name, row in rows.items():
-            for code, count in sorted(self._table.failures_by_code(row).items()):
+            for code, count in sorted(self._state_table.failures_by_code(row).items()):
                 family.add_metric([name, str(code)], count)
-            if others := self._table.read_counter(row, OTHER_CODES):
+            if others := self._state_table.read_counter(row, OTHER_STATUS_FAILURES):
                 family.add_metric([name, "other"], others)
         return family
 
@@ -231,14 +237,14 @@ def _now() -> int:
     return int(time.time())
 
 
-SECOND_US: Final = 1_000_000
+MICROSECONDS_PER_SECOND: Final = 1_000_000
 
 
-def _message_counters(slots: ProcessTable) -> Iterator[Metric]:
+def _message_counters(process_table: ProcessTable) -> Iterator[Metric]:
     """Yield counters of received and sent messages, by method and by status code."""
     for way, by_method, by_code in (
-        ("received", measures.RECEIVED_METHOD, measures.RECEIVED_CODE),
-        ("sent", measures.SENT_METHOD, measures.SENT_CODE),
+        ("received", measures.RECEIVED_BY_METHOD_COLUMN, measures.RECEIVED_BY_STATUS_COLUMN),
+        ("sent", measures.SENT_BY_METHOD_COLUMN, measures.SENT_BY_STATUS_COLUMN),
     ):
         requests = CounterMetricFamily(
             f"sipherd_requests_{way}",
@@ -246,7 +252,7 @@ def _message_counters(slots: ProcessTable) -> Iterator[Metric]:
             labels=["method"],
         )
         for place, method in enumerate(measures.METHODS):
-            requests.add_metric([method], slots.counter_total(by_method + place))
+            requests.add_metric([method], process_table.counter_total(by_method + place))
         yield requests
         responses = CounterMetricFamily(
             f"sipherd_responses_{way}",
@@ -254,19 +260,19 @@ def _message_counters(slots: ProcessTable) -> Iterator[Metric]:
             labels=["code"],
         )
         for place in range(measures.STATUS_CODE_COUNT):
-            count = slots.counter_total(by_code + place)
+            count = process_table.counter_total(by_code + place)
             if count:
-                responses.add_metric([str(measures.FIRST_CODE + place)], count)
+                responses.add_metric([str(measures.FIRST_STATUS_CODE + place)], count)
         yield responses
 
 
-def _latency_histograms(slots: ProcessTable) -> Iterator[Metric]:
+def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
     """Yield histograms of queue delay and of total message processing time."""
     waited = HistogramMetricFamily(
         "sipherd_queue_delay_seconds",
         "Time from the kernel receiving a message to a worker reading it.",
     )
-    waited.add_metric([], *_histogram(slots, measures.QUEUE_TIME_COLUMN))
+    waited.add_metric([], *_histogram(process_table, measures.QUEUE_TIME_COLUMN))
     yield waited
     taken = HistogramMetricFamily(
         "sipherd_message_seconds",
@@ -277,20 +283,26 @@ def _latency_histograms(slots: ProcessTable) -> Iterator[Metric]:
         taken.add_metric(
             [kind],
             *_histogram(
-                slots, measures.PROCESSING_TIME_COLUMN + place * measures.HISTOGRAM_COLUMNS
+                process_table, measures.PROCESSING_TIME_COLUMN + place * measures.HISTOGRAM_COLUMNS
             ),
         )
     yield taken
 
 
-def _histogram(slots: ProcessTable, at: int) -> tuple[list[tuple[str, float]], float]:
+def _histogram(
+    process_table: ProcessTable, first_counter: int
+) -> tuple[list[tuple[str, float]], float]:
     """Return a histogram's cumulative buckets and sum in prometheus_client's format."""
     buckets: list[tuple[str, float]] = []
     total = 0
-    for step, end in enumerate((*(us / SECOND_US for us in measures.BUCKET_BOUNDS_US), "+Inf")):
-        total += slots.counter_total(at + step)
+    for step, end in enumerate(
+        (*(us / MICROSECONDS_PER_SECOND for us in measures.BUCKET_BOUNDS_US), "+Inf")
+    ):
+        total += process_table.counter_total(first_counter + step)
         buckets.append((str(end), total))
-    return buckets, slots.counter_total(at + measures.BUCKET_COUNT) / SECOND_US
+    return buckets, process_table.counter_total(
+        first_counter + measures.BUCKET_COUNT
+    ) / MICROSECONDS_PER_SECOND
 
 
 def collect_kernel_drops(listeners: Iterable[Endpoint]) -> Metric:
@@ -324,7 +336,11 @@ def _parse_udp_drops(text: str) -> list[tuple[str, int]]:
 def to_prometheus_name(statistic: str) -> str:
     """Convert a statistic's name to a Prometheus metric name, without the `_total` suffix."""
     group, _, name = statistic.partition(":")
-    words = (PREFIX, name) if group == PREFIX else (PREFIX, group, name)
+    words = (
+        (METRIC_NAME_PREFIX, name)
+        if group == METRIC_NAME_PREFIX
+        else (METRIC_NAME_PREFIX, group, name)
+    )
     return INVALID_NAME_CHARS.sub("_", "_".join(words))
 
 
@@ -489,14 +505,18 @@ class NodePrometheusCollector(Collector):
 
 
 def _gauge_families(
-    group: str, columns: tuple[Column, ...], rows: list[tuple[dict[str, str], Row]]
+    group: str,
+    definitions: tuple[GaugeDefinition, ...],
+    rows: list[tuple[dict[str, str], StatusRow]],
 ) -> Iterator[Metric]:
-    for name, what, value_of in columns:
-        yield _gauge(f"{group}_{name}", what, [(label, value_of(row)) for label, row in rows])
+    for name, help_text, value_of in definitions:
+        yield _gauge(f"{group}_{name}", help_text, [(label, value_of(row)) for label, row in rows])
 
 
-def _gauge(name: str, what: str, samples: Iterable[tuple[dict[str, str], Value]]) -> Metric:
-    family = Metric(f"{PREFIX}_{name}", what, "gauge")
+def _gauge(
+    name: str, help_text: str, samples: Iterable[tuple[dict[str, str], SampleValue]]
+) -> Metric:
+    family = Metric(f"{METRIC_NAME_PREFIX}_{name}", help_text, "gauge")
     for labels, value in samples:
         if value is not None:
             family.add_sample(family.name, labels, float(value))
@@ -542,9 +562,9 @@ class MetricsEndpoint(HttpEndpoint):
         self._child = child
         self._run_in_fork = forks.run_in_fork
         self._metrics = NodePrometheusCollector(child)
-        self._pages = get_health_sources(child.tables)
+        self._health_sources = get_health_sources(child.tables)
         self._clock = clock
-        self._rendered = b""
+        self._cached_metrics = b""
         self._rendered_at = float("-inf")
 
     def check_request(self, request: h11.Request) -> None:
@@ -562,7 +582,7 @@ class MetricsEndpoint(HttpEndpoint):
     ) -> HttpResponse:
         """Return the metrics for `/metrics`, and the health status for the other paths."""
         if path != METRICS_PATH:
-            health = current_health(self._pages)
+            health = current_health(self._health_sources)
             is_alive = health.status is not HealthStatus.NOT_SERVING
             is_ok = is_alive if path == LIVENESS_PATH else health.is_ready
             status = HTTPStatus.OK if is_ok else HTTPStatus.SERVICE_UNAVAILABLE
@@ -570,11 +590,11 @@ class MetricsEndpoint(HttpEndpoint):
         now = self._clock()
         if now - self._rendered_at >= METRICS_CACHE_S:
             try:
-                self._rendered = bytes(await self._run_in_fork(self._metrics.render_text))
+                self._cached_metrics = bytes(await self._run_in_fork(self._metrics.render_text))
             except (OSError, TimeoutError) as error:
                 self._log.error("metrics failed", error=repr(error))
                 return HttpResponse(
                     HTTPStatus.INTERNAL_SERVER_ERROR, b"Internal error: see the log.\n"
                 )
             self._rendered_at = self._clock()
-        return HttpResponse(HTTPStatus.OK, self._rendered, CONTENT_TYPE)
+        return HttpResponse(HTTPStatus.OK, self._cached_metrics, CONTENT_TYPE)

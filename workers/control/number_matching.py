@@ -14,14 +14,14 @@ MIN_SEARCH_DIGITS: Final = 3  # minimum digits in a search term
 MIN_SUFFIX_DIGITS: Final = 6
 
 
-def normalize_phone_number(written: str) -> str:
+def normalize_phone_number(text: str) -> str:
     """Return a phone number's digits without leading zeros, or "" if it is not a number."""
-    if not PHONE_NUMBER_PATTERN.fullmatch(written):
+    if not PHONE_NUMBER_PATTERN.fullmatch(text):
         return ""
     try:
-        ip_address(written)
+        ip_address(text)
     except ValueError:
-        digits = re.sub(r"\D", "", written).lstrip("0")
+        digits = re.sub(r"\D", "", text).lstrip("0")
         return digits if len(digits) >= MIN_SEARCH_DIGITS else ""
     return ""
 

@@ -179,7 +179,7 @@ class JsonRpcServer:
 
     async def handle_request_line(self, line: bytes) -> ResponseBody:
         """Return the response to a request line, or b"" for a notification or blank line."""
-        if self._is_quick(line):
+        if self._can_run_without_fork(line):
             return self._execute_line(line)
         try:
             return await self.forks.run_in_fork(partial(self._execute_line, line))
@@ -190,7 +190,7 @@ class JsonRpcServer:
                 _error_response(_request_id(line), INTERNAL_ERROR, f"Internal error: {reason}")
             )
 
-    def _is_quick(self, line: bytes) -> bool:
+    def _can_run_without_fork(self, line: bytes) -> bool:
         """Return True if a request is cheap enough to handle without forking."""
         if len(line) > MAX_INLINE_BYTES:
             return False
@@ -275,12 +275,12 @@ def _request_id(line: bytes) -> Any:
     return None
 
 
-def _error_response(number: Any, code: int, text: str, advice: str = "") -> dict[str, Any]:
+def _error_response(request_id: Any, code: int, text: str, advice: str = "") -> dict[str, Any]:
     error: dict[str, Any] = {"code": code, "message": text}
     if advice:
         error["data"] = advice
-    return {"jsonrpc": "2.0", "error": error, "id": number}
+    return {"jsonrpc": "2.0", "error": error, "id": request_id}
 
 
-def _encode_line(answer: Any) -> bytes:
-    return orjson.dumps(answer, option=orjson.OPT_APPEND_NEWLINE)
+def _encode_line(response: Any) -> bytes:
+    return orjson.dumps(response, option=orjson.OPT_APPEND_NEWLINE)

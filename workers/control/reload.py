@@ -12,7 +12,7 @@ from proxy.errors import ShmError, SipherdError
 from proxy.shm.arena import Arena
 from proxy.shm.page import SharedByteString
 from workers.control.client import ControlAccessDenied, ServerNotResponding, ServerNotRunning
-from workers.runtime.reload_outcome import RELOADS, ReloadOutcome
+from workers.runtime.reload_outcome import RELOAD_STATE_FILE, ReloadOutcome
 from workers.tables.runtime_dir import is_runtime_dir_in_use, supervisor_pid
 
 RELOAD_TIMEOUT_S: Final = 60.0  # the trial run may take 30 s, and starting new workers another 10 s
@@ -28,7 +28,7 @@ def reload_server(folder: Path, timeout_s: float = RELOAD_TIMEOUT_S) -> ReloadOu
         pid = supervisor_pid(folder)
         if not pid:
             raise ServerNotRunning(f"no server is running in {folder}")
-        page = SharedByteString.from_arena(Arena.open_shared(str(folder / RELOADS)))
+        page = SharedByteString.from_arena(Arena.open_shared(str(folder / RELOAD_STATE_FILE)))
         before = ReloadOutcome.read(page)
         os.kill(pid, signal.SIGHUP)
     except PermissionError:

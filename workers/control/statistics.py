@@ -22,8 +22,8 @@ from workers.system.kernel_sockets import read_proc_file
 
 INCREMENTAL: Final = "incremental"
 NON_INCREMENTAL: Final = "non-incremental"
-ALL: Final = "all"
-PRIVATE_MEMORY: Final = "pkmem:"
+ALL_SELECTOR: Final = "all"
+PKMEM_GROUP_PREFIX: Final = "pkmem:"
 POLICY_PREFIX: Final = "policy:"  # prefix of the counters that the policy defines
 KIB: Final = 1_024
 
@@ -85,37 +85,41 @@ class NodeStatistics:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
-        self._slots = child.tables.slots
+        self._process_table = child.tables.slots
 
-    def select_values(self, wanted: list[str]) -> dict[str, int]:
-        """Return the statistics that match `wanted`: "all", "group:", "group:name" or "name"."""
-        every = {**self.read_node_wide_values(), **self._private_memory(wanted)}
-        return {name: value for name, value in every.items() if _matches_selector(name, wanted)}
+    def select_values(self, selectors: list[str]) -> dict[str, int]:
+        """Return the statistics that match `selectors`: "all", "group:", "group:name" or "name"."""
+        every = {**self.read_node_wide_values(), **self._private_memory(selectors)}
+        return {name: value for name, value in every.items() if _matches_selector(name, selectors)}
 
-    def select_statistic_types(self, wanted: list[str]) -> dict[str, str]:
+    def select_statistic_types(self, selectors: list[str]) -> dict[str, str]:
         """Return "incremental" or "non-incremental" for each matching statistic."""
         return {
             name: INCREMENTAL if is_monotonic_counter(name) else NON_INCREMENTAL
-            for name in self.select_values(wanted)
+            for name in self.select_values(selectors)
         }
 
-    def reset(self, wanted: list[str]) -> bool:
+    def reset(self, selectors: list[str]) -> bool:
         """Reset the matching counters to zero. Return False if no statistic matches."""
         found = [
-            column for name, column in counters.BY_NAME.items() if _matches_selector(name, wanted)
+            column
+            for name, column in counters.BY_NAME.items()
+            if _matches_selector(name, selectors)
         ]
         for column in found:
             if column not in counters.GAUGES:
-                self._slots.reset_counter(column)
+                self._process_table.reset_counter(column)
         figures = self._policy_counters()
         for name in figures.values():
-            if _matches_selector(f"{POLICY_PREFIX}{name}", wanted):
+            if _matches_selector(f"{POLICY_PREFIX}{name}", selectors):
                 figures.reset(name)
-        return bool(found or self.select_values(wanted))
+        return bool(found or self.select_values(selectors))
 
     def read_node_wide_values(self) -> dict[str, int]:
         """Return all node-wide statistics, which excludes per-process memory."""
-        counted = {name: self._slots.counter_total(at) for name, at in counters.BY_NAME.items()}
+        counted = {
+            name: self._process_table.counter_total(at) for name, at in counters.BY_NAME.items()
+        }
         own = {
             f"{POLICY_PREFIX}{name}": value
             for name, value in self._policy_counters().values().items()
@@ -132,9 +136,9 @@ class NodeStatistics:
         location, registrar = self._child.tables.location, self._child.config.registrar
         users, contacts = location.count_aors_and_bindings()
         return {
-            "core:timestamp": int(time.time()) - self._slots.read_row(0).started_at,
+            "core:timestamp": int(time.time()) - self._process_table.read_row(0).started_at,
             "core:slow_messages": self._slow_messages(),
-            "dns:dns_total_queries": self._slots.counter_total(counters.DNS_QUERIES),
+            "dns:dns_total_queries": self._process_table.counter_total(counters.DNS_QUERIES),
             "usrloc:registered_users": users,
             "usrloc:location-users": users,
             "usrloc:location-contacts": contacts,
@@ -145,7 +149,7 @@ class NodeStatistics:
             "shmem:used_size": location.used_bytes,
             "shmem:real_used_size": location.used_bytes,
             "shmem:free_size": location.file_bytes - location.used_bytes,
-            "load:processes_number": len(self._slots.occupied_rows()),
+            "load:processes_number": len(self._process_table.occupied_rows()),
             "sipherd:location_capacity": location.capacity,
             **self._dialog_gauges(),
             **self._peer_counts(),
@@ -157,27 +161,27 @@ class NodeStatistics:
 
         It is the sum of the latency histogram buckets above that threshold.
         """
-        first = measures.BUCKET_BOUNDS_US.index(measures.SLOW_US) + 1
+        first = measures.BUCKET_BOUNDS_US.index(measures.SLOW_THRESHOLD_US) + 1
         return sum(
-            self._slots.counter_total(
+            self._process_table.counter_total(
                 measures.PROCESSING_TIME_COLUMN + kind * measures.HISTOGRAM_COLUMNS + step
             )
-            for kind in range(measures.CLASS_COUNT)
+            for kind in range(measures.MESSAGE_CLASS_COUNT)
             for step in range(first, measures.BUCKET_COUNT)
         )
 
-    def _private_memory(self, wanted: list[str]) -> dict[str, int]:
+    def _private_memory(self, selectors: list[str]) -> dict[str, int]:
         """Return the `pkmem:` memory statistics of each process.
 
-        Return {} without reading them if none of the requested statistic names in `wanted` could
+        Return {} without reading them if none of the requested statistic names in `selectors` could
         match.
         """
-        asked = (ALL, PRIVATE_MEMORY, *"0123456789")
-        if not any(each.startswith(asked) for each in wanted):
+        asked = (ALL_SELECTOR, PKMEM_GROUP_PREFIX, *"0123456789")
+        if not any(each.startswith(asked) for each in selectors):
             return {}
         return {
-            f"{PRIVATE_MEMORY}{row.row}-{name}": value
-            for row in self._slots.occupied_rows()
+            f"{PKMEM_GROUP_PREFIX}{row.row}-{name}": value
+            for row in self._process_table.occupied_rows()
             for name, value in read_private_memory_stats(row.pid).items()
         }
 
@@ -219,9 +223,9 @@ class NodeStatistics:
         }
 
 
-def _matches_selector(name: str, wanted: list[str]) -> bool:
+def _matches_selector(name: str, selectors: list[str]) -> bool:
     group, _, rest = name.partition(":")
-    return any(each in {ALL, f"{group}:", name, rest} for each in wanted)
+    return any(each in {ALL_SELECTOR, f"{group}:", name, rest} for each in selectors)
 
 
 def is_monotonic_counter(name: str) -> bool:

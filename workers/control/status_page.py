@@ -24,7 +24,7 @@ from workers.control import markup
 from workers.control.commands import CommandRegistry
 from workers.control.commands.command import CommandError, decode_for_json
 from workers.control.commands.history import (
-    STATE_GONE,
+    STATE_OFFLINE,
     STATE_PUSH_ONLY,
     STATE_REACHABLE,
     STATES,
@@ -57,11 +57,11 @@ MAX_TRACED_CALLS_SHOWN: Final = 20
 MAX_PHONES_SHOWN: Final = 500
 MAX_GATEWAYS_SHOWN: Final = 100
 # CSS class by phone state; any other state is "bad"
-STATE_CSS_CLASSES: Final = {STATE_REACHABLE: "good", STATE_PUSH_ONLY: "wait", STATE_GONE: "dim"}
-LABELS: Final = {
+STATE_CSS_CLASSES: Final = {STATE_REACHABLE: "good", STATE_PUSH_ONLY: "wait", STATE_OFFLINE: "dim"}
+PHONE_STATE_LABELS: Final = {
     STATE_REACHABLE: "online",
     STATE_PUSH_ONLY: "reachable by push",
-    STATE_GONE: "offline",
+    STATE_OFFLINE: "offline",
 }
 
 
@@ -96,7 +96,7 @@ class StatusPage:
             "<!doctype html><html lang=en><meta charset=utf-8>"
             f"<title>{escape_html(query or 'sipherd')}</title>"
             "<meta name=viewport content='width=device-width'>"
-            f"<style>{markup.STYLE}</style><body>",
+            f"<style>{markup.STYLESHEET}</style><body>",
             self._render_navigation(),
             self._render_headline(gateways),
             "<form class=find role=search><input name=q type=search required "
@@ -173,15 +173,15 @@ class StatusPage:
             time_of, said, is_bad = self._event_row(first, b"")
             yield time_of, said + more, is_bad
 
-    def _event_row(self, event: HistoryEvent, about: bytes) -> tuple[str, str, bool]:
+    def _event_row(self, event: HistoryEvent, search_term: bytes) -> tuple[str, str, bool]:
         """Return the table row for a history event, as (time, description, is_failure).
 
         If the event belongs to a call, the time is a link to that call's details.
         """
         moment = format_clock_time(event.last_ms // 1_000)
-        if event.call_id and event.call_id != about:
+        if event.call_id and event.call_id != search_term:
             moment = render_search_link(decode_for_json(event.call_id), moment)
-        said = describe_history_event(self._history, event, about, HTML_FORMATTER)
+        said = describe_history_event(self._history, event, search_term, HTML_FORMATTER)
         return moment, said, event.category == EventCategory.FAILURES
 
     def _render_gateways(self, gateways: list[dict[str, Any]]) -> str:
@@ -252,17 +252,17 @@ class StatusPage:
 
     # -- Phone list -------------------------------------------------------------------------------
 
-    def _render_phones(self, part: str) -> str:
-        found = self._run_command("phone_list", part, MAX_PHONES_SHOWN)
+    def _render_phones(self, aor_filter: str) -> str:
+        found = self._run_command("phone_list", aor_filter, MAX_PHONES_SHOWN)
         counts = " ".join(
             f"<span class={STATE_CSS_CLASSES.get(state, 'bad')}>"
-            f"● {found[state]} {LABELS.get(state, state)}</span>"
+            f"● {found[state]} {PHONE_STATE_LABELS.get(state, state)}</span>"
             for state in reversed(STATES)
         )
         rows = [
             (
                 f"<span class={STATE_CSS_CLASSES.get(each['state'], 'bad')}>"
-                f"● {LABELS.get(each['state'], each['state'])}</span>",
+                f"● {PHONE_STATE_LABELS.get(each['state'], each['state'])}</span>",
                 render_search_link(each["phone"]),
                 escape_html(each["since"]),
                 escape_html(each["from"]),
@@ -273,7 +273,7 @@ class StatusPage:
         total = sum(found[state] for state in STATES)
         more = f"<p class=dim>{total - len(rows)} more.</p>" if total > len(rows) else ""
         return (
-            f"<h2>Phones</h2><form class=find><input name=phones value='{escape_html(part)}' "
+            f"<h2>Phones</h2><form class=find><input name=phones value='{escape_html(aor_filter)}' "
             "placeholder='Part of a name' aria-label='Part of a name'><button>Show</button></form>"
             f"<p>{counts}</p>"
             f"{render_table('', ('State', 'Phone', 'Since', 'From', 'User agent'), rows)}{more}"
@@ -328,7 +328,7 @@ class StatusPage:
             return kept.messages_for_call(call_id, MAX_MESSAGES_SHOWN)
         return []
 
-    def _render_traced_calls(self, about: bytes) -> str:
+    def _render_traced_calls(self, search_term: bytes) -> str:
         """Render links to the newest traced calls: all, or those of a user, number or address."""
         path = self._child.config.node.runtime_dir / TRACED_MESSAGES_FILE
         invites = []
@@ -338,7 +338,9 @@ class StatusPage:
         for traced, invite in invites:
             caller, callee = user_at_host(invite.from_uri), user_at_host(invite.to_uri)
             call = HistoryEvent(EventKind.CALL, 0, caller, callee, traced.source, traced.call_id)
-            if len(rows) < MAX_TRACED_CALLS_SHOWN and (not about or call.matches_search(about)):
+            if len(rows) < MAX_TRACED_CALLS_SHOWN and (
+                not search_term or call.matches_search(search_term)
+            ):
                 moment = format_clock_time(traced.timestamp_us // 1_000_000)
                 parties = " → ".join(
                     render_search_link(decode_for_json(each)) for each in (caller, callee)
@@ -346,17 +348,19 @@ class StatusPage:
                 rows.append((render_search_link(decode_for_json(traced.call_id), moment), parties))
         return render_table("Traced calls", ("Time", "Call"), rows)
 
-    def _gateway_events(self, name: bytes, states: list[HistoryEvent]) -> list[HistoryEvent]:
+    def _gateway_events(self, name: bytes, state_events: list[HistoryEvent]) -> list[HistoryEvent]:
         """Return a gateway's most recent calls, merged with its up and down events."""
-        threads = (EventCategory.CARRIED, EventCategory.FAILURES)
+        categories = (EventCategory.GATEWAY_CALLS, EventCategory.FAILURES)
         calls = [
             each
-            for thread in threads
-            for each in islice(self._history.newest_events_in_category(thread), MAX_EVENTS_SCANNED)
+            for category in categories
+            for each in islice(
+                self._history.newest_events_in_category(category), MAX_EVENTS_SCANNED
+            )
             if each.kind == EventKind.CALL and name in each.gateways.split()
         ]
         # remove duplicates but keep the order of simultaneous events
-        found = dict.fromkeys((*states, *calls))
+        found = dict.fromkeys((*state_events, *calls))
         return sorted(found, key=lambda each: -each.last_ms)[:MAX_EVENTS_SHOWN]
 
     def _render_contact(self, contact: dict[str, Any]) -> str:
@@ -394,7 +398,7 @@ class StatusPage:
 def _find_rejecting_gateways(history: History, now_ms: int) -> dict[str, str]:
     """Return the gateways that have rejected all their recent calls, each with a description."""
     carried = list(
-        islice(history.newest_events_in_category(EventCategory.CARRIED), MAX_EVENTS_SCANNED)
+        islice(history.newest_events_in_category(EventCategory.GATEWAY_CALLS), MAX_EVENTS_SCANNED)
     )
     since = now_ms - HOUR_MS
     if len(carried) == MAX_EVENTS_SCANNED:  # the scan does not reach older successful calls
@@ -424,7 +428,7 @@ def _gateways_that_rejected(event: HistoryEvent) -> list[bytes]:
     """Return the gateways that rejected a call, even if another gateway then accepted it."""
     if event.kind != EventKind.CALL:
         return []
-    if event.category == EventCategory.CARRIED:
+    if event.category == EventCategory.GATEWAY_CALLS:
         return event.gateways.split()[:-1]
     return event.gateways.split() if event.refuser.startswith(GATEWAY) else []
 

@@ -15,8 +15,8 @@ from workers.convert.grammar import (
     Variable,
     format_expression,
 )
-from workers.convert.mappings import CALLS, SAFETY
-from workers.convert.scope import REPLY, TranslationScope
+from workers.convert.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
+from workers.convert.scope import REPLY_CONTEXT, TranslationScope
 from workers.convert.tokens import NUMBER, unquote_string_literal
 from workers.convert.tokens import TEXT as QUOTED
 from workers.convert.variables import translate_format_string
@@ -26,37 +26,40 @@ ANY_VALUE: Final = "*"
 
 
 def check_arguments(
-    scope: TranslationScope, call: Call, understood: Sequence[str], severity: str = CALLS
+    scope: TranslationScope,
+    call: Call,
+    supported_patterns: Sequence[str],
+    severity: str = SEVERITY_ROUTING,
 ) -> PythonExpression | None:
-    """Report each argument that does not match its regular expression in `understood`.
+    """Report each argument that does not match its regular expression in `supported_patterns`.
 
     Return the code that rejects the request if the function is a security check; else None.
     """
     for at in range(len(call.arguments)):
         pattern, text = (
-            understood[at] if at < len(understood) else "",
+            supported_patterns[at] if at < len(supported_patterns) else "",
             argument_text(scope, call, at),
         )
-        if "..." in understood[: at + 1] or pattern == ANY_VALUE or not text:
+        if "..." in supported_patterns[: at + 1] or pattern == ANY_VALUE or not text:
             continue
         if not re.fullmatch(pattern, text, re.I):
             reason = f"argument {at + 1} is not converted"
-            if severity == SAFETY:
-                return scope.report_unsupported(format_expression(call), reason, SAFETY)
+            if severity == SEVERITY_SECURITY:
+                return scope.report_unsupported(format_expression(call), reason, SEVERITY_SECURITY)
             scope.add_report_note(f"{format_expression(call)}: {reason}", severity)
     return None
 
 
 def reject_call(
-    scope: TranslationScope, call: Call, reason: str, severity: str = CALLS
+    scope: TranslationScope, call: Call, reason: str, severity: str = SEVERITY_ROUTING
 ) -> PythonExpression:
     """Report a call as not converted, and return the code that rejects the request."""
     return scope.report_unsupported(format_expression(call), reason, severity)
 
 
-def text_argument(scope: TranslationScope, call: Call, at: int = 0) -> PythonExpression:
-    """Translate argument number `at` of a call into a str expression."""
-    return as_str(translate_argument(scope, call.arguments[at]))
+def text_argument(scope: TranslationScope, call: Call, index: int = 0) -> PythonExpression:
+    """Translate argument number `index` of a call into a str expression."""
+    return as_str(translate_argument(scope, call.arguments[index]))
 
 
 def translate_argument(scope: TranslationScope, value: Expression) -> PythonExpression:
@@ -104,9 +107,9 @@ def _flatten_concatenation(scope: TranslationScope, value: Expression) -> str | 
     return None if left is None or right is None else left + right
 
 
-def argument_text(scope: TranslationScope, call: Call, at: int = 0) -> str:
-    """Return argument number `at` of a script function call as text, or "" if omitted."""
-    return literal_text(scope, call.arguments[at]) if len(call.arguments) > at else ""
+def argument_text(scope: TranslationScope, call: Call, index: int = 0) -> str:
+    """Return argument number `index` of a script function call as text, or "" if omitted."""
+    return literal_text(scope, call.arguments[index]) if len(call.arguments) > index else ""
 
 
 def message_object_name(scope: TranslationScope) -> str:
@@ -114,4 +117,4 @@ def message_object_name(scope: TranslationScope) -> str:
 
     It is "reply" in a route that handles responses and "request" in any other.
     """
-    return "reply" if scope.function.context == REPLY else "request"
+    return "reply" if scope.function.context == REPLY_CONTEXT else "request"

@@ -1,4 +1,7 @@
-"""Translation of assignments. Those to the destination are in `scope.assigners`."""
+"""Translation of a script's assignment statements.
+
+Assignments to routing variables, such as `$ru` and `$du`, use the handlers in `scope.assigners`.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ from typing import Final
 
 from workers.convert.code import (
     BOOL,
-    NULLABLE,
+    NULLABLE_TYPES,
     TRUE,
     PythonExpression,
     as_int,
@@ -24,10 +27,10 @@ from workers.convert.grammar import (
     format_expression,
 )
 from workers.convert.layout import IfNode
-from workers.convert.mappings import CALLS
+from workers.convert.mappings import SEVERITY_ROUTING
 from workers.convert.scope import TranslationScope
 from workers.convert.shared_tables import write_table_entry
-from workers.convert.storage import parameter_naming, write_script_variable
+from workers.convert.storage import modparam_using_variable, write_script_variable
 from workers.convert.variables import (
     SCRIPT_VARIABLE_CLASSES,
     ParsedVariable,
@@ -53,11 +56,13 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
         code = scope.translate_as_value(value)
     if is_kamailio(scope) and isinstance(value, Variable) and value.text.endswith("{uri.port})"):
         code = as_int(code)  # a missing port prints as nothing, but is assigned as 0
-    setting = parameter_naming(scope, named) if named.base in SCRIPT_VARIABLE_CLASSES else ""
+    setting = modparam_using_variable(scope, named) if named.base in SCRIPT_VARIABLE_CLASSES else ""
     if setting in scope.assigners:
         scope.assigners[setting](scope, named, code)
     elif setting:
-        scope.add_report_note(f"{target}: its effect through {setting} is not converted", CALLS)
+        scope.add_report_note(
+            f"{target}: its effect through {setting} is not converted", SEVERITY_ROUTING
+        )
     if (is_valid := _valid_operand_test(scope, value)) == TRUE:
         emit_variable_assignment(scope, target, code)
     else:
@@ -65,7 +70,10 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
 
 
 def _valid_operand_test(scope: TranslationScope, value: Expression) -> PythonExpression:
-    """Return the condition for an assignment: OpenSIPS skips one that calculates with null."""
+    """Return the condition under which an assignment runs: that no arithmetic operand is null.
+
+    OpenSIPS skips an assignment that calculates with null.
+    """
     while isinstance(value, BinaryOperation) and isinstance(value.left, BinaryOperation):
         value = value.left
     if is_kamailio(scope) or not isinstance(value, BinaryOperation):
@@ -74,7 +82,7 @@ def _valid_operand_test(scope: TranslationScope, value: Expression) -> PythonExp
     if not isinstance(value.left, Variable) or not (is_sum or value.operator in "-*/%&|^"):
         return TRUE
     left = scope.translate_as_value(value.left)
-    return negate_expression(build_null_test(left)) if left.kind in NULLABLE else TRUE
+    return negate_expression(build_null_test(left)) if left.kind in NULLABLE_TYPES else TRUE
 
 
 def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonExpression) -> None:
@@ -95,26 +103,26 @@ def emit_variable_assignment(scope: TranslationScope, target: str, code: PythonE
 
 
 def emit_lookup_with_outputs(
-    scope: TranslationScope, lookup_code: str, given: dict[str, PythonExpression]
+    scope: TranslationScope, lookup_code: str, outputs: dict[str, PythonExpression]
 ) -> PythonExpression:
     """Emit code for a script function that looks something up and fills output variables.
 
-    The code is `found = <lookup_code>`, followed by the assignments in `given` (script variable to
-    value), which run only if the lookup succeeds. Return the expression `found`.
+    The code is `found = <lookup_code>`, followed by the assignments in `outputs` (script variable
+    to value), which run only if the lookup succeeds. Return the expression `found`.
     """
     scope.emit_line(f"found = {lookup_code}")
-    emit_conditional_assignments(scope, PythonExpression("found"), given)
+    emit_conditional_assignments(scope, PythonExpression("found"), outputs)
     return PythonExpression("found", BOOL)
 
 
 def emit_conditional_assignments(
-    scope: TranslationScope, test: PythonExpression, given: dict[str, PythonExpression]
+    scope: TranslationScope, test: PythonExpression, outputs: dict[str, PythonExpression]
 ) -> None:
     """Emit assignments that run only if `test` is true."""
     outer, scope.nodes = scope.nodes, []
     assigned = set(scope.function.assigned_variables)
     try:
-        for target, code in given.items():
+        for target, code in outputs.items():
             emit_variable_assignment(scope, target, code)
     finally:
         made, scope.nodes, scope.function.assigned_variables = scope.nodes, outer, assigned
@@ -123,11 +131,13 @@ def emit_conditional_assignments(
 
 
 def _assign_dialog_variable(
-    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     if is_kamailio(scope) and code.text.lstrip("-").isdigit():
-        scope.add_report_note("Kamailio rejects a number for $dlg_var(); here it is stored", CALLS)
-    name = as_str(translate_format_string(scope, named.argument.strip('"')))
+        scope.add_report_note(
+            "Kamailio rejects a number for $dlg_var(); here it is stored", SEVERITY_ROUTING
+        )
+    name = as_str(translate_format_string(scope, variable.argument.strip('"')))
     # Kamailio scripts may set it long before dlg_manage(), even for requests that they reject.
     option = ", creates=False" if is_kamailio(scope) else ""
     scope.emit_line(f"set_dialog_variable(request, {name.text}, {code.text}{option})")

@@ -7,81 +7,99 @@ from itertools import product
 from typing import Final
 
 from workers.convert.arguments import Handler, argument_text, reject_call, translate_argument
-from workers.convert.code import ADDED, BOOL, COMPARED, FALSE, INT, TRUE, PythonExpression, as_int
+from workers.convert.code import (
+    BOOL,
+    COMPARISON_PRECEDENCE,
+    FALSE,
+    INT,
+    SUM_PRECEDENCE,
+    TRUE,
+    PythonExpression,
+    as_int,
+)
 from workers.convert.flow_state import FlowState
 from workers.convert.grammar import Call, format_expression
 from workers.convert.layout import IfNode, JumpNode
-from workers.convert.scope import REPLY, SUBROUTE_TYPES, RouteSummary, TranslationScope
+from workers.convert.scope import REPLY_CONTEXT, SUBROUTE_TYPES, RouteSummary, TranslationScope
 
 
-def translate_route_call(scope: TranslationScope, call: Call, asked: str = "") -> PythonExpression:
-    """Translate `route(X)`. `asked` is BOOL or INT if the script uses the route's result."""
+def translate_route_call(
+    scope: TranslationScope, call: Call, result_type: str = ""
+) -> PythonExpression:
+    """Translate `route(X)`. `result_type` is BOOL or INT if the script uses the route's result."""
     name = re.sub(r"[\"'\s]", "", format_expression(call.arguments[0])) if call.arguments else ""
     kind = SUBROUTE_TYPES[scope.function.context]
     if not name or (kind, name) not in scope.blocks:
         code = scope.report_unsupported(f"route({name})", "there is no such route")
-        if not asked:
+        if not result_type:
             scope.emit_side_effects(code)
         return code
     for at, each in enumerate(call.arguments[1:], 1):
         scope.write_variable(f"param_{at}", translate_argument(scope, each))
     key = scope.mark_route_reachable(kind, name)
     scope.record_route_entry(key, scope.path)
-    known = scope.previous_routes.get(key) or RouteSummary()
-    text = f"{scope.names[kind, name]}(request{', reply' * (scope.function.context == REPLY)})"
-    scope.rc, scope.inexact_rc, code = None, "", TRUE
-    if asked:
+    summary = scope.previous_routes.get(key) or RouteSummary()
+    text = (
+        f"{scope.names[kind, name]}(request{', reply' * (scope.function.context == REPLY_CONTEXT)})"
+    )
+    scope.rc, scope.inexact_rc_function, code = None, "", TRUE
+    if result_type:
         kinds = scope.function.return_kinds
-        kinds[key] = INT if INT in (asked, kinds.get(key)) else asked
-        code = _emit_call_with_result(scope, PythonExpression(text, asked), known)
+        kinds[key] = INT if INT in (result_type, kinds.get(key)) else result_type
+        code = _emit_call_with_result(scope, PythonExpression(text, result_type), summary)
     else:
-        _emit_call(scope, text, known)
-    _update_facts_after_call(scope, known)
+        _emit_call(scope, text, summary)
+    _update_facts_after_call(scope, summary)
     return code
 
 
-def _emit_call(scope: TranslationScope, text: str, known: RouteSummary) -> None:
+def _emit_call(scope: TranslationScope, text: str, summary: RouteSummary) -> None:
     """Emit the call of a route whose result is ignored, and pass on its `exit`."""
-    if "exit" not in known.jump_kinds:
+    if "exit" not in summary.jump_kinds:
         scope.skip("the route does nothing that sipherd needs")
-        if known.has_effect:
+        if summary.has_effect:
             scope.emit_line(text)
-    elif "return" not in known.jump_kinds:
+    elif "return" not in summary.jump_kinds:
         scope.emit_line(text)
         scope.nodes.append(JumpNode("exit"))
     else:
         has_exited = PythonExpression(text, BOOL)
-        if known.return_kind:
-            has_exited = PythonExpression(f"{text} is None", BOOL, COMPARED)
+        if summary.return_kind:
+            has_exited = PythonExpression(f"{text} is None", BOOL, COMPARISON_PRECEDENCE)
         scope.nodes.append(IfNode(has_exited, [JumpNode("exit")], []))
 
 
 def _emit_call_with_result(
-    scope: TranslationScope, code: PythonExpression, known: RouteSummary
+    scope: TranslationScope, code: PythonExpression, summary: RouteSummary
 ) -> PythonExpression:
     """Return the code for a route's result. At run time, None means that the route has exited."""
-    if "exit" in known.jump_kinds:
+    if "exit" in summary.jump_kinds:
         scope.emit_line(f"result = {code.text}")
-        has_exited = PythonExpression("result is None", BOOL, COMPARED)
+        has_exited = PythonExpression("result is None", BOOL, COMPARISON_PRECEDENCE)
         scope.nodes.append(IfNode(has_exited, [JumpNode("exit")], []))
         code = code._replace(text="result")
-    if code.kind == BOOL and known.return_kind == INT:
-        return PythonExpression(f"{code.text} > 0", BOOL, COMPARED)
+    if code.kind == BOOL and summary.return_kind == INT:
+        return PythonExpression(f"{code.text} > 0", BOOL, COMPARISON_PRECEDENCE)
     return code
 
 
-def _update_facts_after_call(scope: TranslationScope, known: RouteSummary) -> None:
-    """Apply a called route's changes to the facts, and drop the requests for which it exits."""
-    entered, left = known.entry_state, known.exit_state
+def _update_facts_after_call(scope: TranslationScope, summary: RouteSummary) -> None:
+    """Update the flow analysis state after a `route(X)` call.
+
+    The called route's effects are applied, and the kinds of request for which it exits are removed.
+    """
+    entered, left = summary.entry_state, summary.exit_state
     if entered is None or left is None:
         return
-    scope.function.added_facts |= known.added_facts
-    groups = [*scope.path.only(~entered.kinds).groups.items()]
+    scope.function.added_facts |= summary.added_facts
+    groups = [*scope.path.restricted_to(~entered.request_kinds_mask).request_kinds_by_facts.items()]
     for (before, ours), (given, theirs), (after, returning) in product(
-        scope.path.groups.items(), entered.groups.items(), left.groups.items()
+        scope.path.request_kinds_by_facts.items(),
+        entered.request_kinds_by_facts.items(),
+        left.request_kinds_by_facts.items(),
     ):
         if kinds := ours & theirs & returning:  # facts from the route's other callers do not count
-            groups.append((after & (before | known.added_facts) | (before - given), kinds))
+            groups.append((after & (before | summary.added_facts) | (before - given), kinds))
     scope.path = FlowState(groups)
 
 
@@ -94,7 +112,7 @@ def _convert_route_exists(scope: TranslationScope, call: Call) -> PythonExpressi
         return FALSE
     if call.name != "route_if_exists":
         return TRUE
-    return translate_route_call(scope, call, "" if call is scope.unused_call else BOOL)
+    return translate_route_call(scope, call, "" if call is scope.call_with_ignored_result else BOOL)
 
 
 def _convert_async(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -110,7 +128,9 @@ def _convert_async(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_sleep(scope: TranslationScope, call: Call) -> PythonExpression:
     time = as_int(translate_argument(scope, call.arguments[0]))
-    seconds = f"{time.as_operand(ADDED + 1)} / 1_000_000" if call.name == "usleep" else time.text
+    seconds = (
+        f"{time.as_operand(SUM_PRECEDENCE + 1)} / 1_000_000" if call.name == "usleep" else time.text
+    )
     scope.emit_line(f"await request.sleep({seconds})")
     return TRUE
 

@@ -11,10 +11,18 @@ from workers.convert.value_runtime import number_of
 
 # Value types. BOOL is any expression that is only tested for truth.
 STR, INT, BOOL, NONE = "str", "int", "bool", "none"
-OPTIONAL, OPTIONAL_INT, MIXED, ANY = "str | None", "int | None", "str | int", "any"
-NULLABLE: Final = (OPTIONAL, OPTIONAL_INT, ANY, NONE)
+OPTIONAL, OPTIONAL_INT, STR_OR_INT, ANY = "str | None", "int | None", "str | int", "any"
+NULLABLE_TYPES: Final = (OPTIONAL, OPTIONAL_INT, ANY, NONE)
 # Operator precedence levels, from tightest to loosest.
-ATOM, ADDED, COMPARED, NEGATED, AND, OR, CONDITIONAL = 9, 6, 5, 4, 3, 2, 1
+(
+    ATOM_PRECEDENCE,
+    SUM_PRECEDENCE,
+    COMPARISON_PRECEDENCE,
+    NOT_PRECEDENCE,
+    AND_PRECEDENCE,
+    OR_PRECEDENCE,
+    TERNARY_PRECEDENCE,
+) = 9, 6, 5, 4, 3, 2, 1
 
 
 class PythonExpression(NamedTuple):
@@ -22,7 +30,7 @@ class PythonExpression(NamedTuple):
 
     text: str
     kind: str = ANY
-    level: int = ATOM
+    level: int = ATOM_PRECEDENCE
 
     def as_operand(self, level: int) -> str:
         """Return the text, in parentheses if its precedence is lower than `level`."""
@@ -31,11 +39,11 @@ class PythonExpression(NamedTuple):
 
 TRUE: Final = PythonExpression("True", BOOL)
 FALSE: Final = PythonExpression("False", BOOL)
-NOTHING: Final = PythonExpression("None", NONE)
+NONE_LITERAL: Final = PythonExpression("None", NONE)
 # return code of a failed lookup()
 LOOKUP_FAILURE_CODE: Final = PythonExpression("(-2 if request.is_method_unsupported else -1)", INT)
 RETURN_CODE_PATTERN: Final = re.compile(r"\((-?\d+) if ([\w.]+) else (-?\d+|\(.+\))\)")
-_OPPOSITES: Final = {
+_NEGATED_OPERATORS: Final = {
     "==": "!=",
     "!=": "==",
     " in ": " not in ",
@@ -47,17 +55,19 @@ _OPPOSITES: Final = {
     " >= ": " < ",
     " <= ": " > ",
 }
-_VALUE: Final = r'(?:"[\w.-]*"|-?\d+|None)'
-_EQUALS: Final = re.compile(rf"(.+)(?<! not) (?:==|in) ({_VALUE}|\({_VALUE}(?:, {_VALUE})+\))")
-_ONE_METHOD: Final = re.compile(r"request\.method (?:==|in) ")
-_SIDE_EFFECTS: Final = re.compile(
+_LITERAL_REGEX: Final = r'(?:"[\w.-]*"|-?\d+|None)'
+_EQUALITY_TEST_PATTERN: Final = re.compile(
+    rf"(.+)(?<! not) (?:==|in) ({_LITERAL_REGEX}|\({_LITERAL_REGEX}(?:, {_LITERAL_REGEX})+\))"
+)
+_METHOD_TEST_PATTERN: Final = re.compile(r"request\.method (?:==|in) ")
+_SIDE_EFFECT_PATTERN: Final = re.compile(
     r"await |:=|missing\(|add_to_entry\(|delete_avp\("
     r"|(?<![.\w])(?!(?:accounting_user|applied|x?avps?|credential|gateway_field|dialog_\w+|var"
     r"|destination_uri|is_myself|is_nat_contact|is_first_hop|redirect_contacts)\()\w+\(request\b(?!\.)"
     r"|\.(?:rate_limit|(?:join|leave)_profile|create_dialog|pop|increment|setdefault|remove|ban"
     r"|save|fix_route|keep_codecs|remove_codecs|remove_routes)\("
 )
-_COMPARES: Final = re.compile(r" not in | in | is not None$| is None$|==|!=| [<>]=? ")
+_COMPARISON_PATTERN: Final = re.compile(r" not in | in | is not None$| is None$|==|!=| [<>]=? ")
 
 
 def logical_and(left: PythonExpression, right: PythonExpression) -> PythonExpression:
@@ -66,21 +76,31 @@ def logical_and(left: PythonExpression, right: PythonExpression) -> PythonExpres
         return (
             FALSE
             if is_side_effect_free(left)
-            else PythonExpression(f"{left.as_operand(AND)} and False", BOOL, AND)
+            else PythonExpression(
+                f"{left.as_operand(AND_PRECEDENCE)} and False", BOOL, AND_PRECEDENCE
+            )
         )
     if left == TRUE:
         return right
     if right == TRUE or (left.text == right.text and is_side_effect_free(left)):
         return left
-    first, *rest = split_outside_brackets(right.as_operand(AND), (" and ",))
+    first, *rest = split_outside_brackets(right.as_operand(AND_PRECEDENCE), (" and ",))
     but = re.fullmatch(r'request\.method != ("\w+")', left.text)
-    if but and _ONE_METHOD.match(first) and but[1] not in first:
+    if but and _METHOD_TEST_PATTERN.match(first) and but[1] not in first:
         return right  # `right` implies `left`
-    if rest and is_side_effect_free(left) and first in _terms(left.as_operand(AND), " and "):
-        right = PythonExpression("".join(rest).removeprefix(" and "), BOOL, AND)
+    if (
+        rest
+        and is_side_effect_free(left)
+        and first in _split_operands(left.as_operand(AND_PRECEDENCE), " and ")
+    ):
+        right = PythonExpression("".join(rest).removeprefix(" and "), BOOL, AND_PRECEDENCE)
     if none := _merge_into_membership(negate_expression(left), negate_expression(right)):
         return negate_expression(none)
-    return PythonExpression(f"{left.as_operand(AND)} and {right.as_operand(AND)}", BOOL, AND)
+    return PythonExpression(
+        f"{left.as_operand(AND_PRECEDENCE)} and {right.as_operand(AND_PRECEDENCE)}",
+        BOOL,
+        AND_PRECEDENCE,
+    )
 
 
 def logical_or(left: PythonExpression, right: PythonExpression) -> PythonExpression:
@@ -90,21 +110,24 @@ def logical_or(left: PythonExpression, right: PythonExpression) -> PythonExpress
     if left == FALSE:
         return right
     if right == FALSE or (
-        is_side_effect_free(left) and right.text in _terms(left.as_operand(OR), " or ")
+        is_side_effect_free(left)
+        and right.text in _split_operands(left.as_operand(OR_PRECEDENCE), " or ")
     ):
         return left
     return _merge_into_membership(left, right) or PythonExpression(
-        f"{left.as_operand(OR)} or {right.as_operand(OR)}", BOOL, OR
+        f"{left.as_operand(OR_PRECEDENCE)} or {right.as_operand(OR_PRECEDENCE)}",
+        BOOL,
+        OR_PRECEDENCE,
     )
 
 
-def _terms(text: str, sign: str) -> list[str]:
+def _split_operands(text: str, operator: str) -> list[str]:
     """Split an expression into the operands of its top-level `and` or `or`."""
-    return [each.removeprefix(sign) for each in split_outside_brackets(text, (sign,))]
+    return [each.removeprefix(operator) for each in split_outside_brackets(text, (operator,))]
 
 
-def split_outside_brackets(text: str, signs: tuple[str, ...]) -> list[str]:
-    """Split text before each of `signs` that is outside brackets and quotes."""
+def split_outside_brackets(text: str, operators: tuple[str, ...]) -> list[str]:
+    """Split text before each of `operators` that is outside brackets and quotes."""
     parts, start, depth, quote, at = [], 0, 0, "", 0
     while at < len(text):
         char = text[at]
@@ -119,7 +142,7 @@ def split_outside_brackets(text: str, signs: tuple[str, ...]) -> list[str]:
             depth += 1
         elif char in ")]}":
             depth -= 1
-        elif not depth and at > start and text.startswith(signs, at):
+        elif not depth and at > start and text.startswith(operators, at):
             parts.append(text[start:at])
             start = at
         at += 1
@@ -133,44 +156,53 @@ def _merge_into_membership(
 
     Return None unless both compare the same side-effect-free expression with constants.
     """
-    one, other = _EQUALS.fullmatch(left.text), _EQUALS.fullmatch(right.text)
+    one, other = (
+        _EQUALITY_TEST_PATTERN.fullmatch(left.text),
+        _EQUALITY_TEST_PATTERN.fullmatch(right.text),
+    )
     if not one or not other or one[1] != other[1] or not is_side_effect_free(left):
         return None
-    if not left.level == right.level == COMPARED:
+    if not left.level == right.level == COMPARISON_PRECEDENCE:
         return None
     values = f"{one[2].strip('()')}, {other[2].strip('()')}".split(", ")
-    return PythonExpression(f"{one[1]} in ({', '.join(dict.fromkeys(values))})", BOOL, COMPARED)
+    return PythonExpression(
+        f"{one[1]} in ({', '.join(dict.fromkeys(values))})", BOOL, COMPARISON_PRECEDENCE
+    )
 
 
 def negate_expression(value: PythonExpression) -> PythonExpression:
     """Negate an expression, inverting its comparison operator where possible."""
     if value in (TRUE, FALSE):
         return FALSE if value == TRUE else TRUE
-    if value.text.startswith("not ") and value.level == NEGATED:
+    if value.text.startswith("not ") and value.level == NOT_PRECEDENCE:
         return PythonExpression(value.text[4:], ANY)
-    if value.level == COMPARED:
-        signs = _COMPARES.findall(value.text)
-        is_last = len(signs) == 1 and signs[0].endswith("None")
-        if is_last or (len(signs) == 1 and value.text.partition(signs[0])[0].count('"') % 2 == 0):
-            turned = _OPPOSITES[signs[0]].join(value.text.rsplit(signs[0], 1))
-            return PythonExpression(turned, BOOL, COMPARED)
-    return PythonExpression(f"not {value.as_operand(COMPARED)}", BOOL, NEGATED)
+    if value.level == COMPARISON_PRECEDENCE:
+        operators = _COMPARISON_PATTERN.findall(value.text)
+        is_last = len(operators) == 1 and operators[0].endswith("None")
+        if is_last or (
+            len(operators) == 1 and value.text.partition(operators[0])[0].count('"') % 2 == 0
+        ):
+            turned = _NEGATED_OPERATORS[operators[0]].join(value.text.rsplit(operators[0], 1))
+            return PythonExpression(turned, BOOL, COMPARISON_PRECEDENCE)
+    return PythonExpression(f"not {value.as_operand(COMPARISON_PRECEDENCE)}", BOOL, NOT_PRECEDENCE)
 
 
-def simplify_return_code(returned: PythonExpression, known: PythonExpression) -> PythonExpression:
-    """Simplify the expression for a script return code inside a branch where `known` is true.
+def simplify_return_code(
+    return_code: PythonExpression, condition: PythonExpression
+) -> PythonExpression:
+    """Simplify the expression for a script return code inside a branch where `condition` is true.
 
     For example, `(1 if found else -1)` becomes `1` if `found` is known to be true.
     """
-    ways = RETURN_CODE_PATTERN.fullmatch(returned.text)
-    if not ways or ways[2] not in (known.text, negate_expression(known).text):
-        return returned
-    return PythonExpression(ways[1] if ways[2] == known.text else ways[3], INT)
+    ways = RETURN_CODE_PATTERN.fullmatch(return_code.text)
+    if not ways or ways[2] not in (condition.text, negate_expression(condition).text):
+        return return_code
+    return PythonExpression(ways[1] if ways[2] == condition.text else ways[3], INT)
 
 
 def is_side_effect_free(value: PythonExpression) -> bool:
     """Return True if evaluating the expression has no side effects."""
-    return not _SIDE_EFFECTS.search(value.text)
+    return not _SIDE_EFFECT_PATTERN.search(value.text)
 
 
 def quote_python_string(text: str) -> str:
@@ -193,14 +225,14 @@ def regex_literal(pattern: str) -> str:
 
 
 @cache
-def _constant(text: str) -> str | None:
+def _parse_string_literal(text: str) -> str | None:
     is_literal = re.fullmatch(r'r?"(?:[^"\\]|\\.)*"|\'(?:[^\'\\]|\\.)*\'', text)
     return str(ast.literal_eval(text)) if is_literal else None
 
 
 def constant_value(value: PythonExpression) -> str | None:
     """Return the value of a string literal, or None for any other expression."""
-    return _constant(value.text)
+    return _parse_string_literal(value.text)
 
 
 def constant_number(value: PythonExpression) -> int | None:
@@ -214,34 +246,43 @@ def is_unsupported(value: PythonExpression) -> bool:
 
 
 def without_none(value: PythonExpression) -> PythonExpression:
-    """Return `x` for `x or None`, which is how an empty part of a message becomes null."""
+    """Strip a trailing `or None` from a generated expression.
+
+    That suffix is added where an empty part of a SIP message must read as null in the script.
+    """
     plain = value.text.removesuffix(" or None")
     if plain == value.text or value.kind not in (OPTIONAL, OPTIONAL_INT):
         return value
-    level = ATOM if len(split_outside_brackets(plain, (" ",))) == 1 else OR
+    level = ATOM_PRECEDENCE if len(split_outside_brackets(plain, (" ",))) == 1 else OR_PRECEDENCE
     return PythonExpression(plain, STR if value.kind == OPTIONAL else INT, level)
 
 
 def with_default(value: PythonExpression, default: PythonExpression) -> PythonExpression:
     """Return an expression that yields the constant `default` where `value` yields None."""
-    if value.kind not in NULLABLE or is_unsupported(value):
+    if value.kind not in NULLABLE_TYPES or is_unsupported(value):
         return value
     if value.kind == NONE:
         return default
     is_same = (value.kind, default.kind) in ((OPTIONAL, STR), (OPTIONAL_INT, INT))
-    kind, plain = default.kind if is_same else MIXED, without_none(value)
+    kind, plain = default.kind if is_same else STR_OR_INT, without_none(value)
     is_empty = is_same and default.text in ('""', "0")
     if plain != value:
-        return plain if is_empty else PythonExpression(f"{plain.text} or {default.text}", kind, OR)
+        return (
+            plain
+            if is_empty
+            else PythonExpression(f"{plain.text} or {default.text}", kind, OR_PRECEDENCE)
+        )
     last = split_outside_brackets(value.text, (".",))[-1]
     has_one_argument = len(split_outside_brackets(last[5:-1], (",",))) == 1
-    is_get = value.level == ATOM and last.startswith(".get(") and last[-1] == ")"
+    is_get = value.level == ATOM_PRECEDENCE and last.startswith(".get(") and last[-1] == ")"
     if (
         is_get and has_one_argument and not value.text.startswith("request.values.")
     ):  # may hold None
         return PythonExpression(f"{value.text[:-1]}, {default.text})", kind)
     if is_empty:
-        return PythonExpression(f"{value.as_operand(OR)} or {default.text}", kind, OR)
+        return PythonExpression(
+            f"{value.as_operand(OR_PRECEDENCE)} or {default.text}", kind, OR_PRECEDENCE
+        )
     return PythonExpression(f"if_null({value.text}, {default.text})", kind)
 
 
@@ -251,8 +292,8 @@ def as_str(value: PythonExpression) -> PythonExpression:
         return value
     if value.kind in (OPTIONAL, NONE):
         return with_default(value, str_literal(""))
-    if value.kind in (INT, BOOL, MIXED):
-        text = (value if value.kind == MIXED else as_int(value)).text
+    if value.kind in (INT, BOOL, STR_OR_INT):
+        text = (value if value.kind == STR_OR_INT else as_int(value)).text
         is_constant = re.fullmatch(r"-?\d+", text)
         return str_literal(text) if is_constant else PythonExpression(f"str({text})", STR)
     return PythonExpression(f"text_of({value.text})", STR)
@@ -260,8 +301,8 @@ def as_str(value: PythonExpression) -> PythonExpression:
 
 def as_bool(test: PythonExpression) -> PythonExpression:
     """Convert a condition to a real bool, wrapping it in `bool()` if necessary."""
-    is_plain = test in (TRUE, FALSE) or test.level in (COMPARED, NEGATED)
-    is_plain |= test.level == ATOM and test.text.startswith("bool(")
+    is_plain = test in (TRUE, FALSE) or test.level in (COMPARISON_PRECEDENCE, NOT_PRECEDENCE)
+    is_plain |= test.level == ATOM_PRECEDENCE and test.text.startswith("bool(")
     if is_unsupported(test) or (is_plain and test.kind == BOOL):
         return test
     return PythonExpression(f"bool({test.text})", BOOL)
@@ -293,4 +334,6 @@ def concatenate(parts: list[PythonExpression]) -> PythonExpression:
             joined.append(part)
     if len(joined) < 2:
         return joined[0] if joined else str_literal("")
-    return PythonExpression(" + ".join(each.as_operand(ADDED) for each in joined), STR, ADDED)
+    return PythonExpression(
+        " + ".join(each.as_operand(SUM_PRECEDENCE) for each in joined), STR, SUM_PRECEDENCE
+    )

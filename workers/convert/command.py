@@ -10,7 +10,7 @@ from proxy.errors import ConfigError, SipherdError
 from workers.convert.conversion import ConversionResult, convert_script
 from workers.convert.generated_tests import generate_policy_tests
 from workers.convert.reading import read_script_text
-from workers.convert.report import DECIDE
+from workers.convert.report import VERDICT_NEEDS_DECISION
 
 _KEMI_PATTERN: Final = re.compile(r"\s*(?:cfgengine|loadmodule\s+\"app_(?:lua|python|ruby|jsdt))")
 
@@ -19,17 +19,19 @@ def run(script: Path, folder: Path, names: list[str], program: str | None = None
     """Convert a script, print a summary and the next steps, and return the exit status."""
     if not script.is_file():
         raise SipherdError(f"{script} is not a file: give the path of opensips.cfg or kamailio.cfg")
-    defined = dict(_definition(each) for each in names)
+    defined = dict(_parse_define_option(each) for each in names)
     if program:
         from workers.convert.comparison import compare_servers
 
         return 0 if compare_servers(script, defined, program) else 1
-    made = convert_script(script, defined)
-    if not made.has_routes:
+    result = convert_script(script, defined)
+    if not result.has_routes:
         raise SipherdError(_explain_missing_routes(script))
-    _write_converted_files(made, folder)
-    print("\n".join([f"{made.summary}.", *made.general_notes]))
-    decisions = [each for each in made.line_reports if each.entry.verdict == DECIDE]
+    _write_converted_files(result, folder)
+    print("\n".join([f"{result.summary}.", *result.general_notes]))
+    decisions = [
+        each for each in result.line_reports if each.entry.verdict == VERDICT_NEEDS_DECISION
+    ]
     if decisions:
         print(f"{folder / 'convert.txt'} lists the lines that need your decision first.")
     print(f"Then: sipherd check -c {folder / 'sipherd.toml'}")
@@ -45,26 +47,26 @@ def _explain_missing_routes(script: Path) -> str:
     return f"{script} has no main route: convert the file that includes it"
 
 
-def _definition(text: str) -> tuple[str, str]:
+def _parse_define_option(text: str) -> tuple[str, str]:
     name, _, value = text.partition("=")
     return name, value
 
 
-def _write_converted_files(made: ConversionResult, folder: Path) -> None:
+def _write_converted_files(result: ConversionResult, folder: Path) -> None:
     """Write the generated policy, settings, report and tests to the output directory.
 
     Raise SipherdError, writing none of them, if any of these files already exists.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    files = {name: folder / name for name in (*made.files, "test_routing.py")}
+    files = {name: folder / name for name in (*result.files, "test_routing.py")}
     for path in files.values():
         if path.exists():
             raise SipherdError(f"{path} already exists: choose another directory with -o")
-    for name, text in made.files.items():
-        files[name].touch(made.file_mode)
+    for name, text in result.files.items():
+        files[name].touch(result.file_mode)
         files[name].write_text(text, "utf-8", "backslashreplace")
     try:
-        tests = generate_policy_tests(folder, made.domain, made.files["routing.py"])
+        tests = generate_policy_tests(folder, result.domain, result.files["routing.py"])
     except (ConfigError, MemoryError, RecursionError) as error:  # Python's parser has limits too
         raise SipherdError(
             f"the result in {folder} needs editing before it loads: {error}"

@@ -31,28 +31,30 @@ from workers.convert.scenarios import (
 from workers.convert.settings import format_toml
 from workers.convert.stage import SocketNetwork, run_isolated, running_server
 
-PROGRAMS: Final = {
+SERVER_COMMAND_ARGUMENTS: Final = {
     "kamailio": "-f {file} -DD -E -M 8 -m 64 -Y {folder} -P {folder}/pid -w {folder}",
     "opensips": "-f {file} -F -M 8 -m 64 -P {folder}/pid -w {folder}",
 }
 DBTEXT_TABLES: Final = "/usr/share/{0}/dbtext/{0}"
-USERS: Final = ("alice", "bob")
-WAIT_S: Final = 35.0  # for a timeout; longer than timer B
-TIMEOUT_S: Final = 900
+TEST_USERS: Final = ("alice", "bob")
+TIMER_B_WAIT_S: Final = 35.0  # for a timeout; longer than timer B
+COMPARISON_TIMEOUT_S: Final = 900
 # Lines that the old server does not get: its own addresses, logs, TLS and control sockets.
-_REPLACED: Final = re.compile(
+_OMITTED_SETTING_PATTERN: Final = re.compile(
     r"\s*(?:listen|socket|port|children|udp_workers|workers|fork|log_\w+|debug|enable_tls|tls_\w+"
     r"|mpath|stderror_enabled|syslog_enabled|advertised_\w+|user|group|mhomed|enable_sctp|disable_tcp|auto_bind_ipv6)\s*="
     r"|\s*(?:loadmodule|modparam)\W[^,#]*\b(?:tls|\w+_tls|tls_\w+|ctl|mi_\w+|sipdump)\b"
     r"|\s*modparam\W*jsonrpcs"
 )
-_DATABASE: Final = re.compile(
+_DATABASE_URL_PATTERN: Final = re.compile(
     r"(?:mysql|postgres|postgresql|sqlite|unixodbc|text|flatstore):/[^\"'\s]+"
 )
-_ADDRESS: Final = re.compile(r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))?(?![\d./])")
+_IPV4_ADDRESS_PATTERN: Final = re.compile(
+    r"(?<![\d.])(\d{1,3}(?:\.\d{1,3}){3})(?::(\d{4,5}))?(?![\d./])"
+)
 MAX_PEER_ADDRESSES: Final = 200
 MAX_MISSING_MODULES: Final = 20
-_NUMBER: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
+_DIALED_NUMBER_TEST_PATTERN: Final = re.compile(r"\$rU\s*(==|=~)\s*[\"']([^\"'$]+)[\"']")
 _PARSE_ERRORS: Final = {
     "kamailio": r"\(\): (?P<reason>.*)\n.*parse error in config file .*, line (?P<line>\d+),",
     "opensips": r"parse error in .*?:(?P<line>\d+):[\d-]+: (?P<reason>.*)",
@@ -60,7 +62,11 @@ _PARSE_ERRORS: Final = {
 
 
 class ComparisonPlan(NamedTuple):
-    """The address at which both servers listen, their domain, the peers and the scenarios."""
+    """Test set-up for comparing the original server with sipherd.
+
+    It holds the address at which each server listens in turn, the SIP domain, the addresses of the
+    simulated peers and the call scenarios.
+    """
 
     server: tuple[str, int]
     domain: str
@@ -74,22 +80,24 @@ def compare_servers(script: Path, defined: dict[str, str], program: str) -> bool
     `program` is the original server, "opensips" or "kamailio". Print the results, and return True
     if both servers behaved identically.
     """
-    if program not in PROGRAMS:
-        raise SipherdError(f"{program} is not one of {', '.join(PROGRAMS)}")
+    if program not in SERVER_COMMAND_ARGUMENTS:
+        raise SipherdError(f"{program} is not one of {', '.join(SERVER_COMMAND_ARGUMENTS)}")
     if not shutil.which(program) or not shutil.which("unshare"):
         raise SipherdError(f"{program} and unshare have to be installed: apt install {program}")
-    made, read = convert_script(script, defined), Preprocessor(script, defined)
-    if read.is_opensips if program == "kamailio" else read.is_kamailio:
+    conversion, preprocessor = convert_script(script, defined), Preprocessor(script, defined)
+    if preprocessor.is_opensips if program == "kamailio" else preprocessor.is_kamailio:
         raise SipherdError(f"{script} is not a script for {program}")
-    plan = build_plan(made, read.lines)
+    plan = build_comparison_plan(conversion, preprocessor.lines)
     with (
         tempfile.TemporaryDirectory(prefix="sipherd-compare-") as name,
         ThreadPoolExecutor() as pool,
     ):
         folder = Path(name)
-        lines = prepare_original_script(folder, read, made, plan, program)
-        jobs = (_play_original, lines, program), (_play_sipherd, made.files)
-        old, new = pool.map(lambda job: run_isolated(*job, folder, plan, timeout_s=TIMEOUT_S), jobs)
+        lines = prepare_original_script(folder, preprocessor, conversion, plan, program)
+        jobs = (_run_on_original_server, lines, program), (_run_on_sipherd, conversion.files)
+        old, new = pool.map(
+            lambda job: run_isolated(*job, folder, plan, timeout_s=COMPARISON_TIMEOUT_S), jobs
+        )
     differing = 0
     for scenario, theirs, ours in zip(plan.scenarios, old, new, strict=True):
         if diff := find_differences(theirs, ours):
@@ -106,27 +114,32 @@ def find_peer_addresses(text: str) -> list[tuple[str, int]]:
     """Return the IPv4 addresses in a text, with the ports written after them and port 5060."""
     found = {
         (host, int(port or PORT)): None
-        for host, given in _ADDRESS.findall(f"192.0.2.50 192.0.2.51 {text}")
+        for host, given in _IPV4_ADDRESS_PATTERN.findall(f"192.0.2.50 192.0.2.51 {text}")
         for port in ("", given)
-        if _is_reachable(host) and int(port or PORT) < 65_536
+        if _is_unicast_address(host) and int(port or PORT) < 65_536
     }
     return list(found)[:MAX_PEER_ADDRESSES]
 
 
-def build_plan(made: ConversionResult, lines: list[SourceLine]) -> ComparisonPlan:
+def build_comparison_plan(conversion: ConversionResult, lines: list[SourceLine]) -> ComparisonPlan:
     """Plan scenarios for the numbers, methods and addresses in a script and its side files."""
-    listeners = " ".join(tomllib.loads(made.files["sipherd.toml"])["listen"]["udp"])
-    host, port = [*_ADDRESS.findall(listeners), ("127.0.0.1", "")][0]
+    listeners = " ".join(tomllib.loads(conversion.files["sipherd.toml"])["listen"]["udp"])
+    host, port = [*_IPV4_ADDRESS_PATTERN.findall(listeners), ("127.0.0.1", "")][0]
     text = "\n".join(line.text for line in lines)
-    numbers = [_example_number(n) if sign == "=~" else n for sign, n in _NUMBER.findall(text)]
+    numbers = [
+        _example_number(n) if sign == "=~" else n
+        for sign, n in _DIALED_NUMBER_TEST_PATTERN.findall(text)
+    ]
     numbers = [each for each in dict.fromkeys(numbers) if re.fullmatch(r"[\w+*-]+", each)][:20]
     methods = sorted(set(re.findall(r"\b(PUBLISH|SUBSCRIBE|INFO|REFER|NOTIFY)\b", text)))
-    peers = find_peer_addresses(" ".join([*map(read_script_text, made.side_files.values()), text]))
-    scenarios = standard_scenarios(made.domain, numbers, methods, WAIT_S)
-    return ComparisonPlan((host, int(port or PORT)), made.domain, peers, scenarios)
+    peers = find_peer_addresses(
+        " ".join([*map(read_script_text, conversion.side_files.values()), text])
+    )
+    scenarios = standard_scenarios(conversion.domain, numbers, methods, TIMER_B_WAIT_S)
+    return ComparisonPlan((host, int(port or PORT)), conversion.domain, peers, scenarios)
 
 
-def _is_reachable(host: str) -> bool:
+def _is_unicast_address(host: str) -> bool:
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
@@ -151,7 +164,11 @@ def _example_number(pattern: str) -> str:
 
 
 def prepare_original_script(
-    folder: Path, read: Preprocessor, made: ConversionResult, plan: ComparisonPlan, program: str
+    folder: Path,
+    preprocessor: Preprocessor,
+    conversion: ConversionResult,
+    plan: ComparisonPlan,
+    program: str,
 ) -> list[SourceLine]:
     """Return the original script with the test's listeners, db_text tables and side files."""
     tables = folder / "tables"
@@ -159,28 +176,34 @@ def prepare_original_script(
         shutil.copytree(DBTEXT_TABLES.format(program), tables)
         columns = re.findall(r"(\w+)\(", (tables / "subscriber").read_text())
         with (tables / "subscriber").open("a") as file:
-            for number, user in enumerate(USERS):
+            for number, user in enumerate(TEST_USERS):
                 ha1 = hashlib.md5(
                     f"{user}:{plan.domain}:{PASSWORD}".encode(), usedforsecurity=False
                 )
                 row = {"id": number, "username": user, "domain": plan.domain, "password": PASSWORD}
                 print(*(row.get(each, ha1.hexdigest()) for each in columns), sep=":", file=file)
-    copies = {name: folder / f"side-file-{n}" for n, name in enumerate(made.side_files)}
+    copies = {name: folder / f"side-file-{n}" for n, name in enumerate(conversion.side_files)}
     for name, copy in copies.items():
-        copy.write_text(read_script_text(made.side_files[name]))
-    out = [f"#!define {k} {v}".rstrip() for k, v in read.defined.items() if k not in read.replaced]
+        copy.write_text(read_script_text(conversion.side_files[name]))
+    out = [
+        f"#!define {k} {v}".rstrip()
+        for k, v in preprocessor.defined.items()
+        if k not in preprocessor.substituted_names
+    ]
     address = f"{plan.server[0]}:{plan.server[1]}"
     if program == "kamailio":
         out += [f"listen=udp:{address}", f"listen=tcp:{address}", "children=1", "log_stderror=yes"]
     else:
         out += [f"socket=udp:{address}", "udp_workers=1", f'mpath="{find_opensips_modules()}"']
     lines = []
-    for line in [*(SourceLine(program, 0, text) for text in out), *read.lines]:
-        text = _DATABASE.sub(f"text://{tables}", line.text)
+    for line in [*(SourceLine(program, 0, text) for text in out), *preprocessor.lines]:
+        text = _DATABASE_URL_PATTERN.sub(f"text://{tables}", line.text)
         text = re.sub(r"db_(?:mysql|postgres|sqlite|unixodbc)(?=\.so)", "db_text", text)
         for name, copy in copies.items():
             text = text.replace(f'"{name}"', f'"{copy}"')
-        lines.append(line._replace(text="" if line.number and _REPLACED.match(text) else text))
+        lines.append(
+            line._replace(text="" if line.number and _OMITTED_SETTING_PATTERN.match(text) else text)
+        )
     return lines
 
 
@@ -214,16 +237,16 @@ def write_loadable_script(lines: list[SourceLine], program: str, file: Path) -> 
         raise SipherdError(f"{program} rejects {place}: {wrong['reason']}{more}")
 
 
-def _play_original(
+def _run_on_original_server(
     lines: list[SourceLine], program: str, folder: Path, plan: ComparisonPlan
 ) -> list[list[Step]]:
     file = folder / f"{program}.cfg"
     write_loadable_script(lines, program, file)  # resolves host names, so it must be isolated too
-    words = PROGRAMS[program].format(file=file, folder=folder).split()
-    return _play([program, *words], folder / f"{program}.log", plan)
+    words = SERVER_COMMAND_ARGUMENTS[program].format(file=file, folder=folder).split()
+    return _run_scenarios_on_server([program, *words], folder / f"{program}.log", plan)
 
 
-def _play_sipherd(files: dict[str, str], folder: Path, plan: ComparisonPlan) -> list[list[Step]]:
+def _run_on_sipherd(files: dict[str, str], folder: Path, plan: ComparisonPlan) -> list[list[Step]]:
     """Run the converted policy with the test's listeners and users, and without a media relay."""
     settings = tomllib.loads(files["sipherd.toml"])
     for section in ("media", "tls", "trace", "push", "log"):
@@ -235,15 +258,17 @@ def _play_sipherd(files: dict[str, str], folder: Path, plan: ComparisonPlan) -> 
     (folder / "sipherd.toml").write_text(format_toml(settings))
     (folder / "routing.py").write_text(files["routing.py"])
     command, config = [sys.executable, "-m", "workers"], ["-c", str(folder / "sipherd.toml")]
-    for words in ("create", *(f"add-user {user}@{plan.domain}" for user in USERS)):
+    for words in ("create", *(f"add-user {user}@{plan.domain}" for user in TEST_USERS)):
         whole = [*command, "db", *words.split(), *config]
         ran = subprocess.run(whole, input=PASSWORD, capture_output=True, text=True, check=False)
         if ran.returncode:
             raise SipherdError(f"sipherd db {words} failed: {ran.stderr.strip()}")
-    return _play([*command, "run", *config], folder / "sipherd.log", plan)
+    return _run_scenarios_on_server([*command, "run", *config], folder / "sipherd.log", plan)
 
 
-def _play(command: list[str], log: Path, plan: ComparisonPlan) -> list[list[Step]]:
+def _run_scenarios_on_server(
+    command: list[str], log: Path, plan: ComparisonPlan
+) -> list[list[Step]]:
     """Start a server, wait until it reacts to an OPTIONS request, and play the scenarios."""
     # The probes have their own source, because flood protection may ban it.
     probe = Scenario("probe", "OPTIONS", f"sip:{plan.domain}", "probe")
@@ -253,7 +278,7 @@ def _play(command: list[str], log: Path, plan: ComparisonPlan) -> list[list[Step
         )
         try:
             with running_server(command, log, lambda: bool(prober.play(probe)[0][1])):
-                player.past_calls = {b"probe-%d" % (n + 1) for n in range(prober.number)}
+                player.past_call_ids = {b"probe-%d" % (n + 1) for n in range(prober.number)}
                 return [player.play(each) for each in plan.scenarios]
         except SipherdError as error:
             raise SipherdError(f"{log.stem} does not start with this script: {error}") from None

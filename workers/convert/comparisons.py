@@ -12,18 +12,18 @@ import re
 from typing import Final
 
 from workers.convert.code import (
-    ADDED,
-    ATOM,
+    ATOM_PRECEDENCE,
     BOOL,
-    COMPARED,
+    COMPARISON_PRECEDENCE,
     FALSE,
     INT,
     NONE,
-    NULLABLE,
+    NULLABLE_TYPES,
     OPTIONAL,
     OPTIONAL_INT,
     RETURN_CODE_PATTERN,
     STR,
+    SUM_PRECEDENCE,
     TRUE,
     PythonExpression,
     as_int,
@@ -47,22 +47,24 @@ from workers.convert.grammar import (
     Variable,
     format_expression,
 )
-from workers.convert.mappings import SAFETY
+from workers.convert.mappings import SEVERITY_SECURITY
 from workers.convert.matching import build_method_test, translate_pattern, translate_regex_match
 from workers.convert.scope import TranslationScope
 from workers.convert.switches import CaseTest
 from workers.convert.tokens import ADDRESS, WORD
 from workers.convert.variables import is_kamailio, script_constant_value, translate_variable
 
-_NEGATIONS: Final = {"!=": "==", "!~": "=~", "ne": "eq", "ine": "ieq"}
-_SIGNS: Final = {
+_NEGATED_OPERATORS: Final = {"!=": "==", "!~": "=~", "ne": "eq", "ine": "ieq"}
+_OPERATOR_FUNCTIONS: Final = {
     "==": operator.eq,
     "<": operator.lt,
     ">": operator.gt,
     "<=": operator.le,
     ">=": operator.ge,
 }
-COMPARISON_OPERATORS: Final = frozenset([*_SIGNS, *_NEGATIONS, *_NEGATIONS.values()])
+COMPARISON_OPERATORS: Final = frozenset(
+    [*_OPERATOR_FUNCTIONS, *_NEGATED_OPERATORS, *_NEGATED_OPERATORS.values()]
+)
 KEYWORD_VARIABLES: Final = {
     "uri": "$ru",
     "from_uri": "$fu",
@@ -81,32 +83,34 @@ VALUE_OPERATORS: Final = ("strlen", "selval")  # they look like calls, but yield
 
 def translate_comparison(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
     """Translate a comparison such as `a == b`, `a =~ "pattern"` or `a < 5`."""
-    sign = _NEGATIONS.get(value.operator, value.operator)
-    code = _translate_special(scope, BinaryOperation(sign, value.left, value.right))
+    sign = _NEGATED_OPERATORS.get(value.operator, value.operator)
+    code = _translate_keyword_test(scope, BinaryOperation(sign, value.left, value.right))
     code = code or _compare_operands(scope, value, sign)
     return code if sign == value.operator else negate_expression(code)
 
 
-def _keyword(scope: TranslationScope, value: Expression) -> str:
+def _keyword_name(scope: TranslationScope, value: Expression) -> str:
     is_word = isinstance(value, Literal) and value.kind == WORD and value.text not in scope.defined
     return format_expression(value).lower() if is_word else ""
 
 
-def _translate_special(scope: TranslationScope, value: BinaryOperation) -> PythonExpression | None:
+def _translate_keyword_test(
+    scope: TranslationScope, value: BinaryOperation
+) -> PythonExpression | None:
     """Translate a test of the method, of an address or of `myself`; None for any other."""
     if (asked := methods_tested_by_condition(value, scope.defined)) is not None:
         return build_method_test(scope, asked)
     if value.operator != "==":
         return None
-    left, right = _keyword(scope, value.left), _keyword(scope, value.right)
+    left, right = _keyword_name(scope, value.left), _keyword_name(scope, value.right)
     if "myself" in (left, right):
         tested = value.left if right == "myself" else value.right
-        word = KEYWORD_VARIABLES.get(_keyword(scope, tested))
+        word = KEYWORD_VARIABLES.get(_keyword_name(scope, tested))
         return scope.translate_as_condition(Call("is_myself", [Variable(word) if word else tested]))
     if left == "af" and right in ("inet", "inet6"):
         among = "in" if right == "inet6" else "not in"
         return PythonExpression(
-            f'":" {among} {translate_variable(scope, "$si").text}', BOOL, COMPARED
+            f'":" {among} {translate_variable(scope, "$si").text}', BOOL, COMPARISON_PRECEDENCE
         )
     if not isinstance(value.right, Literal):
         return None
@@ -122,10 +126,10 @@ def _address_test(scope: TranslationScope, value: BinaryOperation, text: str) ->
         network = ipaddress.ip_network(text, strict=False)
     except ValueError:
         why = f"{text} is not an IP address or network"
-        return scope.report_unsupported(format_expression(value), why, SAFETY)
+        return scope.report_unsupported(format_expression(value), why, SEVERITY_SECURITY)
     address = as_str(scope.translate_as_value(value.left))
     if network.num_addresses == 1:
-        return _build("==", address, str_literal(str(network.network_address)))
+        return _build_python_comparison("==", address, str_literal(str(network.network_address)))
     return PythonExpression(f'is_within({address.text}, "{network}")', BOOL)
 
 
@@ -143,30 +147,36 @@ def _compare_operands(
     if isinstance(value.left, Call) and value.left.name not in VALUE_OPERATORS:
         return _compare_call_result(scope, value, sign)
     is_numeric = is_kamailio(scope) and sign not in ("==", "=~", "eq")
-    left = (translate_number if is_numeric else _operand)(scope, value.left)
+    left = (translate_number if is_numeric else _translate_operand)(scope, value.left)
     if sign == "=~":
         return translate_regex_match(scope, left, value.right)
     is_null = format_expression(value.right).lower() in ("$null", "null")
     if is_kamailio(scope) and constant == "" and value.operator == "==":  # but `!= ""` is numeric
         sign = "eq"
     is_numeric |= is_kamailio(scope) and (sign, left.kind) == ("==", INT)
-    right = (translate_number if is_numeric and not is_null else _operand)(scope, value.right)
+    right = (translate_number if is_numeric and not is_null else _translate_operand)(
+        scope, value.right
+    )
     if unsupported := next(filter(is_unsupported, (left, right)), None):
         return unsupported
     if is_null and sign in ("==", "eq", "ieq"):
         return build_null_test(left)
-    if not is_kamailio(scope) or _keyword(scope, value.left):
-        sign = sign if sign in _SIGNS else "=="
+    if not is_kamailio(scope) or _keyword_name(scope, value.left):
+        sign = sign if sign in _OPERATOR_FUNCTIONS else "=="
         if isinstance(constant, int) and left.kind in (STR, OPTIONAL):
             note_mixed_types(scope, value)  # the test is then false, also for `!=`
             return negate_expression(build_null_test(left)) if value.operator == "!=" else FALSE
         return _compare_as_opensips(sign, left, right)
     if sign == "eq":
-        return _build("==", as_str(left), as_str(right))
-    return build_integer_comparison(sign, left, right) if is_numeric else _equals(left, right)
+        return _build_python_comparison("==", as_str(left), as_str(right))
+    return (
+        build_integer_comparison(sign, left, right)
+        if is_numeric
+        else _build_kamailio_equality(left, right)
+    )
 
 
-def _operand(scope: TranslationScope, value: Expression) -> PythonExpression:
+def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpression:
     code = scope.translate_as_value(value)
     return as_int(code) if code.kind in (BOOL, "list") else code
 
@@ -186,32 +196,38 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
     if isinstance(script_constant_value(scope, first), str):
         return as_int(scope.translate_as_value(value))
     left, right = translate_number(scope, value.left), translate_number(scope, value.right)
-    return PythonExpression(f"{left.as_operand(ADDED)} + {right.as_operand(ADDED)}", INT, ADDED)
+    return PythonExpression(
+        f"{left.as_operand(SUM_PRECEDENCE)} + {right.as_operand(SUM_PRECEDENCE)}",
+        INT,
+        SUM_PRECEDENCE,
+    )
 
 
 def note_mixed_types(scope: TranslationScope, value: Expression) -> None:
     """Report an OpenSIPS expression that fails at run time, and so never had an effect."""
     why = "OpenSIPS logs an error here, because it does not convert a string to a number"
-    scope.add_report_note(f"{format_expression(value)}: {why}", SAFETY)
+    scope.add_report_note(f"{format_expression(value)}: {why}", SEVERITY_SECURITY)
 
 
 def build_null_test(code: PythonExpression) -> PythonExpression:
     """Return the condition `code == $null`."""
-    if code.kind == NONE or (code.kind not in NULLABLE and is_side_effect_free(code)):
+    if code.kind == NONE or (code.kind not in NULLABLE_TYPES and is_side_effect_free(code)):
         return TRUE if code.kind == NONE else FALSE
     if (plain := without_none(code)) != code:
         return negate_expression(plain)
-    return PythonExpression(f"{code.as_operand(ADDED)} is None", BOOL, COMPARED)
+    return PythonExpression(
+        f"{code.as_operand(SUM_PRECEDENCE)} is None", BOOL, COMPARISON_PRECEDENCE
+    )
 
 
-def _equals(left: PythonExpression, right: PythonExpression) -> PythonExpression:
+def _build_kamailio_equality(left: PythonExpression, right: PythonExpression) -> PythonExpression:
     """Return Kamailio's `left == right`, without the helper if the types are known."""
     if left.kind in (OPTIONAL_INT, NONE) and right.kind in (INT, OPTIONAL_INT):
         return build_integer_comparison("==", as_int(left), as_int(right))
     if left.kind == OPTIONAL and (constant_value(right) or constant_number(right)):
-        return _build("==", without_none(left), as_str(right))
+        return _build_python_comparison("==", without_none(left), as_str(right))
     if left.kind == STR or (left.kind in (OPTIONAL, NONE) and right.kind in (STR, OPTIONAL)):
-        return _build("==", as_str(left), as_str(right))
+        return _build_python_comparison("==", as_str(left), as_str(right))
     return PythonExpression(f"equals({left.text}, {right.text})", BOOL)
 
 
@@ -226,26 +242,28 @@ def _compare_as_opensips(
         return FALSE
     if constant_number(right) is not None and sign != "==":
         is_number = PythonExpression(f"isinstance({left.text}, int)", BOOL)
-        return logical_and(is_number, _build(sign, left, right))
+        return logical_and(is_number, _build_python_comparison(sign, left, right))
     if sign == "==" and (constant_number(right) is not None or text == ""):
-        return _build(sign, left, right)
+        return _build_python_comparison(sign, left, right)
     if sign == "==" and text:
         left = without_none(left) if left.kind == OPTIONAL and text.isdigit() else as_str(left)
         if text.lower() != text.upper() and not left.text.endswith((".host", ".transport")):
-            left = PythonExpression(f"{left.as_operand(ATOM)}.lower()", STR)
-        return _build(sign, left, str_literal(text.lower()))
+            left = PythonExpression(f"{left.as_operand(ATOM_PRECEDENCE)}.lower()", STR)
+        return _build_python_comparison(sign, left, str_literal(text.lower()))
     return PythonExpression(f'compare({left.text}, "{sign}", {right.text})', BOOL)
 
 
-def _build(sign: str, left: PythonExpression, right: PythonExpression) -> PythonExpression:
+def _build_python_comparison(
+    sign: str, left: PythonExpression, right: PythonExpression
+) -> PythonExpression:
     """Return the Python comparison of two expressions of the same type."""
     one, other = constant_value(left), constant_value(right)
     if one is not None and other is not None:
-        return TRUE if _SIGNS[sign](one, other) else FALSE
+        return TRUE if _OPERATOR_FUNCTIONS[sign](one, other) else FALSE
     if left.text.endswith("uri.host") and other and re.fullmatch(r"[a-zA-Z0-9.-]+", other):
         right = str_literal(other.lower())  # the policy API gives hosts in lower case
-    text = f"{left.as_operand(ADDED)} {sign} {right.as_operand(ADDED)}"
-    return PythonExpression(text, BOOL, COMPARED)
+    text = f"{left.as_operand(SUM_PRECEDENCE)} {sign} {right.as_operand(SUM_PRECEDENCE)}"
+    return PythonExpression(text, BOOL, COMPARISON_PRECEDENCE)
 
 
 def build_integer_comparison(
@@ -254,10 +272,10 @@ def build_integer_comparison(
     """Compare two int expressions, folding constants and return codes."""
     sign, one, other = sign.replace("ieq", "=="), constant_number(left), constant_number(right)
     if one is not None and other is not None:
-        return TRUE if _SIGNS[sign](one, other) else FALSE
+        return TRUE if _OPERATOR_FUNCTIONS[sign](one, other) else FALSE
     ways = RETURN_CODE_PATTERN.fullmatch(left.text)
     if not ways or other is None:
-        return _build(sign, left, right)
+        return _build_python_comparison(sign, left, right)
     yes, no = (
         build_integer_comparison(sign, PythonExpression(ways[at], INT), right) for at in (1, 3)
     )
@@ -272,12 +290,12 @@ def _compare_call_result(
 ) -> PythonExpression:
     """Translate `f() == 1`. In an expression, a function yields 1 or 0, not its return code."""
     asked, right = scope.translate_as_condition(value.left), translate_number(scope, value.right)
-    if sign not in _SIGNS or constant_number(right) is None:
+    if sign not in _OPERATOR_FUNCTIONS or constant_number(right) is None:
         return scope.report_unsupported(format_expression(value), "compare a call with a number")
     yes, no = (build_integer_comparison(sign, PythonExpression(each, INT), right) for each in "10")
     if yes != no:
         return asked if yes == TRUE else negate_expression(asked)
     why = "its result never changed, because a function yields only 1 or 0 here"
-    scope.add_report_note(f"{format_expression(value)}: {why}", SAFETY)
+    scope.add_report_note(f"{format_expression(value)}: {why}", SEVERITY_SECURITY)
     scope.emit_side_effects(asked)
     return yes

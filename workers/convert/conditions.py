@@ -16,8 +16,8 @@ from workers.convert.code import (
     negate_expression,
     simplify_return_code,
 )
-from workers.convert.expressions import ON_ITS_OWN
-from workers.convert.flow_state import REJECTED, UNHANDLED, UNREACHABLE
+from workers.convert.expressions import SEPARATE_CONDITION_HINT
+from workers.convert.flow_state import FACT_AUTH_REJECTED, FACT_UNHANDLED, UNREACHABLE
 from workers.convert.grammar import (
     BinaryOperation,
     Call,
@@ -41,29 +41,29 @@ from workers.convert.layout import (
     has_only_log_statements,
     simplify_nodes,
 )
-from workers.convert.mappings import CALLS
+from workers.convert.mappings import SEVERITY_ROUTING
 from workers.convert.report import NOTHING_TO_DO
-from workers.convert.scope import REQUEST, TranslationScope
+from workers.convert.scope import REQUEST_CONTEXT, TranslationScope
 from workers.convert.variables import ParsedVariable
 
-SUCCESS: Final = PythonExpression("1", INT)
-FAILED: Final = PythonExpression("-1", INT)
+SUCCESS_RETURN_CODE: Final = PythonExpression("1", INT)
+FAILURE_RETURN_CODE: Final = PythonExpression("-1", INT)
 # values of `scope.rc` that only apply if the call has failed; it returns 1 on success
-FAILURE_CODES: Final = (FAILED, LOOKUP_FAILURE_CODE)
-READS_RETURN_CODE: Final = re.compile(r"\$\(?(?:rc|retcode)\b\)?|\$\?|\bretcode\b")
+FAILURE_CODES: Final = (FAILURE_RETURN_CODE, LOOKUP_FAILURE_CODE)
+RETURN_CODE_READ_PATTERN: Final = re.compile(r"\$\(?(?:rc|retcode)\b\)?|\$\?|\bretcode\b")
 _UNSUPPORTED_CALL: Final = re.compile(r"missing\(['\"]\S+ !?\w+\(")
 
 
-def read_return_code(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$rc`, the return code of the last function or route."""
     rc = scope.rc or scope.rc_in_arguments
     if rc is None:
         return scope.report_unsupported("$rc", "the last function's return code is not available")
     statement = scope.statement
     text = format_expression(getattr(statement, "test", None) or statement.value)  # type: ignore[union-attr]
-    uses = READS_RETURN_CODE.split(text)[1:]
+    uses = RETURN_CODE_READ_PATTERN.split(text)[1:]
     if (
-        scope.inexact_rc
+        scope.inexact_rc_function
         and not scope.is_logging
         and not all(re.match(" [<>]=? 0", each) for each in uses)
     ):
@@ -73,25 +73,30 @@ def read_return_code(scope: TranslationScope, named: ParsedVariable) -> PythonEx
 
 def report_inexact_return_code(scope: TranslationScope) -> None:
     """Report that the script tells error codes apart, which sipherd cannot do."""
-    scope.add_report_note(f"{scope.inexact_rc}() returns 1 or -1 here, and no other codes", CALLS)
+    scope.add_report_note(
+        f"{scope.inexact_rc_function}() returns 1 or -1 here, and no other codes", SEVERITY_ROUTING
+    )
 
 
 def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     """Translate an `if` statement."""
-    test, rc, marks = statement.test, scope.rc, len(scope.report.marks)
+    test, rc, marks = statement.test, scope.rc, len(scope.report.verdict_ranges)
     nodes, before, read = len(scope.nodes), scope.path, _variables_read(scope)
     assigned = set(scope.function.assigned_variables)
     code = scope.translate_as_condition(test)
-    needs_lines = any(ON_ITS_OWN in each.explanation for *_, each in scope.report.marks[marks:])
+    needs_lines = any(
+        SEPARATE_CONDITION_HINT in each.explanation
+        for *_, each in scope.report.verdict_ranges[marks:]
+    )
     if (needs_lines or any(map(is_authentication, walk_expression(test)))) and (
         nested := _split_condition(statement)
     ):
-        del scope.nodes[nodes:], scope.report.marks[marks:]
+        del scope.nodes[nodes:], scope.report.verdict_ranges[marks:]
         scope.path, scope.rc, scope.function.assigned_variables = before, rc, assigned
         translate_if(scope, nested)
         return
     _report_ack_and_cancel(scope, statement)
-    notes, read = slice(marks, len(scope.report.marks)), _variables_read(scope) - read
+    notes, read = slice(marks, len(scope.report.verdict_ranges)), _variables_read(scope) - read
     scope.enclosing_tests.append(test)
     then, other = _translate_branches(scope, statement, code)
     scope.enclosing_tests.pop()
@@ -108,7 +113,7 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     elif may_act:
         scope.emit_side_effects(code)
     else:
-        del scope.report.marks[notes]
+        del scope.report.verdict_ranges[notes]
         for name in read:
             scope.function.variable_usage[name].reading_routes.clear()
 
@@ -121,53 +126,55 @@ def _split_condition(statement: IfStatement) -> IfStatement | None:
     """Rewrite `if (a && b)` or `if (a || b)` as nested statements; None for any other condition."""
     test = statement.test
     if isinstance(test, UnaryOperation) and test.operator == "!":
-        turned = replace(statement, test=test.operand, then=statement.other, other=statement.then)
+        turned = replace(
+            statement, test=test.operand, then=statement.else_body, else_body=statement.then
+        )
         return _split_condition(turned)
     if not isinstance(test, BinaryOperation) or test.operator not in ("&&", "||"):
         return None
     inner: list[Statement] = [replace(statement, test=test.right, comments=[])]
     if test.operator == "&&":
         return replace(statement, test=test.left, then=inner)
-    return replace(statement, test=test.left, other=inner)
+    return replace(statement, test=test.left, else_body=inner)
 
 
 def _report_ack_and_cancel(scope: TranslationScope, statement: IfStatement) -> None:
     """Report what a script does specially for ACK or CANCEL, which never reach a policy."""
-    if scope.function.context == REQUEST and names_ack_or_cancel(statement.test):
+    if scope.function.context == REQUEST_CONTEXT and names_ack_or_cancel(statement.test):
         scope.skip("sipherd handles ACK and CANCEL before the policy runs")
         for _, action in find_unconverted_actions(statement.then, scope.blocks):
-            scope.add_report_note(f"{action} does not run for ACK or CANCEL", CALLS)
+            scope.add_report_note(f"{action} does not run for ACK or CANCEL", SEVERITY_ROUTING)
             break
 
 
 def _translate_branches(
     scope: TranslationScope, statement: IfStatement, code: PythonExpression
 ) -> list[Nodes]:
-    """Translate both branches of an `if`, and join what is known at their ends."""
+    """Translate both branches of an `if`, and merge the flow analysis states at their ends."""
     start, assigned = scope.path, scope.function.assigned_variables
-    rc, inexact_rc = scope.rc, scope.inexact_rc
+    rc, inexact_rc = scope.rc, scope.inexact_rc_function
     reason = "".join(scope.skip_reasons[-1:]) or "no request gets here"
     made, ends, assigned_at_ends, codes = list[Nodes](), UNREACHABLE, [], set()
-    for holds, body in ((True, statement.then), (False, statement.other)):
-        known = code if holds else negate_expression(code)
-        scope.path = scope.narrow_flow_state(start, statement.test, holds)
-        scope.rc, scope.inexact_rc = (
-            _return_code_in_branch(statement.test, holds, rc, known),
+    for test_result, body in ((True, statement.then), (False, statement.else_body)):
+        condition = code if test_result else negate_expression(code)
+        scope.path = scope.narrow_flow_state(start, statement.test, test_result)
+        scope.rc, scope.inexact_rc_function = (
+            _return_code_in_branch(statement.test, test_result, rc, condition),
             inexact_rc,
         )
         scope.function.assigned_variables = set(assigned)
-        if known == FALSE or not scope.path:
+        if condition == FALSE or not scope.path:
             if body:
                 scope.report.record_verdict(
                     body[0].first_line, body[-1].last_line, NOTHING_TO_DO, reason
                 )
             made.append([])
             continue
-        is_rejected = known.text == negate_expression(AUTHENTICATED).text
+        is_rejected = condition.text == negate_expression(AUTHENTICATED).text
         if is_rejected:
-            scope.add_facts(REJECTED, removed=[UNHANDLED])
+            scope.add_facts(FACT_AUTH_REJECTED, removed=[FACT_UNHANDLED])
         made.append(simplify_nodes(scope.translate_block(body)))
-        if is_rejected and scope.path and not scope.path.may(REJECTED):
+        if is_rejected and scope.path and not scope.path.kinds_with_fact(FACT_AUTH_REJECTED):
             made[-1].append(JumpNode("exit"))  # the script has omitted it after its challenge
         elif scope.path:
             ends = ends.merged_with(scope.path)
@@ -179,32 +186,38 @@ def _translate_branches(
 
 
 def _return_code_in_branch(
-    test: Expression, holds: bool, rc: PythonExpression | None, known: PythonExpression
+    test: Expression, test_result: bool, rc: PythonExpression | None, condition: PythonExpression
 ) -> PythonExpression | None:
-    """Return `$rc` where a condition has the value `holds`; `rc` is what its calls have left."""
+    """Return the value of `$rc` inside one branch of an `if` statement.
+
+    The branch is the one where `test` evaluates to `test_result`. `rc` is the return code left by
+    the function calls in `test`.
+    """
     if not has_call(test) or (rc is not None and rc not in FAILURE_CODES):
-        return rc and simplify_return_code(rc, known)
+        return rc and simplify_return_code(rc, condition)
     if isinstance(test, UnaryOperation) and test.operator == "!":
-        return _return_code_in_branch(test.operand, not holds, rc, known)
-    if isinstance(test, BinaryOperation) and test.operator == ("&&" if holds else "||"):
+        return _return_code_in_branch(test.operand, not test_result, rc, condition)
+    if isinstance(test, BinaryOperation) and test.operator == ("&&" if test_result else "||"):
         return (
-            _return_code_in_branch(test.right, holds, rc, known) if has_call(test.right) else None
+            _return_code_in_branch(test.right, test_result, rc, condition)
+            if has_call(test.right)
+            else None
         )
     if not isinstance(test, Call) or test.name == "route":
         return None
-    return SUCCESS if holds else rc or FAILED
+    return SUCCESS_RETURN_CODE if test_result else rc or FAILURE_RETURN_CODE
 
 
 def translate_while(scope: TranslationScope, statement: WhileStatement) -> None:
     """Translate a `while` loop. Its condition moves into the body if it needs statements."""
     outer, assigned = scope.loop_exits, scope.function.assigned_variables
-    marks, rows = len(scope.report.marks), (statement.first_line, statement.first_line)
+    marks, rows = len(scope.report.verdict_ranges), (statement.first_line, statement.first_line)
     check = IfStatement(
         *rows, UnaryOperation("!", statement.test), [JumpStatement(*rows, "break", None)], []
     )
     while True:  # until the facts at the head of the loop are stable
         before, scope.loop_exits, scope.rc = scope.path, [], None
-        del scope.report.marks[marks:]
+        del scope.report.verdict_ranges[marks:]
         scope.function.assigned_variables = set(assigned)
         head = scope.translate_block([check])
         body = simplify_nodes(scope.translate_block(statement.body))

@@ -10,15 +10,15 @@ from typing import Final, NamedTuple
 from proxy.errors import SipherdError
 from workers.convert.grammar import Call, ParsedScript, Statement
 from workers.convert.idioms import find_unconverted_actions
-from workers.convert.mappings import CALLS, COMFORT, SEVERITIES
+from workers.convert.mappings import SEVERITIES, SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.passes import translate_routes
 from workers.convert.policy import PolicyBuilder
 from workers.convert.preprocessor import Preprocessor, unmet_ifdef_conditions
 from workers.convert.report import (
-    CARRIED,
-    CONTINUED,
-    DECIDE,
     NOTHING_TO_DO,
+    VERDICT_CONTINUED,
+    VERDICT_CONVERTED,
+    VERDICT_NEEDS_DECISION,
     LineReport,
     ReportCollector,
     ReportEntry,
@@ -26,7 +26,7 @@ from workers.convert.report import (
     summarize_verdicts,
 )
 from workers.convert.required_settings import add_required_settings
-from workers.convert.scope import DIALOG_FLAG, DISPATCHER_FROM_FILE, KAMAILIO
+from workers.convert.scope import DIALOG_FLAG, DISPATCHER_FROM_FILE, IS_KAMAILIO_KEY
 from workers.convert.settings import SettingsBuilder
 from workers.convert.timers import build_periodic_functions, find_periodic_routes
 from workers.convert.tokens import TokenizedSource
@@ -47,25 +47,27 @@ class ConversionResult(NamedTuple):
     side_files: dict[str, Path]  # such as dispatcher.list, by their names in the script
 
 
-def _report_unconverted_lines(parsed: ParsedScript, account: ReportCollector) -> None:
+def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> None:
     """Report the lines that could not be parsed, and the route blocks that were not translated."""
-    translated = {first for first, _, _ in (*account.marks, *account.overrides)}
+    translated = {first for first, _, _ in (*report.verdict_ranges, *report.overrides)}
     for first, last in parsed.unparsed_lines:
-        account.record_verdict(first, last, DECIDE, "unrecognised syntax")
+        report.record_verdict(first, last, VERDICT_NEEDS_DECISION, "unrecognised syntax")
     for block in parsed.blocks:
         if block.first_line in translated:
             continue
         lines, title = (block.first_line, block.last_line), f"{block.route_type}[{block.name}]"
         if block.name and block.route_type in CALLED_ROUTE_TYPES:
-            account.record_verdict(*lines, NOTHING_TO_DO, f"no converted route uses {title}")
+            report.record_verdict(*lines, NOTHING_TO_DO, f"no converted route uses {title}")
         elif block.body or block.syntax_error:
             is_minor = all(map(_is_log_statement, block.body)) or (
                 block.name == "xhttp:request" and not any(find_unconverted_actions(block.body))
             )
-            severity = COMFORT if is_minor and not block.syntax_error else CALLS
-            account.record_verdict(*lines, DECIDE, f"{title} is not converted", severity)
+            severity = SEVERITY_MINOR if is_minor and not block.syntax_error else SEVERITY_ROUTING
+            report.record_verdict(
+                *lines, VERDICT_NEEDS_DECISION, f"{title} is not converted", severity
+            )
         else:
-            account.record_verdict(*lines, NOTHING_TO_DO, "the route is empty")
+            report.record_verdict(*lines, NOTHING_TO_DO, "the route is empty")
 
 
 def _is_log_statement(statement: Statement) -> bool:
@@ -74,7 +76,7 @@ def _is_log_statement(statement: Statement) -> bool:
 
 
 def _list_gaps(settings: SettingsBuilder, policy: str) -> list[str]:
-    """Return notes on what keeps the result from being complete, beyond single lines."""
+    """Return report notes on problems of the whole conversion, which belong to no script line."""
     gaps = [NOTE_UNSUPPORTED] if "NotImplementedError(" in policy else []
     if kinds := " and ".join(settings.pending_tls_listeners):
         gaps.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
@@ -100,41 +102,45 @@ def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
 
 
 def _convert(script: Path, defined: dict[str, str]) -> ConversionResult:
-    read = Preprocessor(script, defined)
-    source = TokenizedSource(read.lines, read.defined)
-    parsed = ParsedScript(source, read.is_kamailio)
-    account = ReportCollector(read.lines)
-    settings = SettingsBuilder(account, read.defined, script.parent, read.is_kamailio)
-    routes = (read.lines[each.first_line : each.last_line + 1] for each in parsed.blocks)
+    preprocessor = Preprocessor(script, defined)
+    source = TokenizedSource(preprocessor.lines, preprocessor.defined)
+    parsed = ParsedScript(source, preprocessor.is_kamailio)
+    report = ReportCollector(preprocessor.lines)
+    settings = SettingsBuilder(
+        report, preprocessor.defined, script.parent, preprocessor.is_kamailio
+    )
+    routes = (preprocessor.lines[each.first_line : each.last_line + 1] for each in parsed.blocks)
     routes_text = "\n".join(line.text.partition("#")[0] for lines in routes for line in lines)
     settings.convert_global_settings(parsed.settings, routes_text)
-    if read.is_kamailio:
-        settings.constants[KAMAILIO] = ""
+    if preprocessor.is_kamailio:
+        settings.constants[IS_KAMAILIO_KEY] = ""
     if "dispatcher.list_file" in settings.values and "dispatcher.db_url" not in settings.values:
         settings.constants[DISPATCHER_FROM_FILE] = ""
     if flag := settings.values.get("dialog.dlg_flag"):
         settings.constants[DIALOG_FLAG] = flag
-    translator, more = translate_routes(parsed.blocks, read.lines, read.defined, settings.constants)
-    account.marks += more.marks
-    account.overrides += more.overrides
+    translator, more = translate_routes(
+        parsed.blocks, preprocessor.lines, preprocessor.defined, settings.constants
+    )
+    report.verdict_ranges += more.verdict_ranges
+    report.overrides += more.overrides
     title = f"Generated from {script.name} by `sipherd convert`. See convert.txt for open items."
     found = find_periodic_routes(parsed.blocks, parsed.settings)
     clock = build_periodic_functions(
-        found, parsed.blocks, read.lines, read.defined, translator, account
+        found, parsed.blocks, preprocessor.lines, preprocessor.defined, translator, report
     )
     made = PolicyBuilder(translator, title, clock)
     policy = made.build_source_text()
-    _report_unconverted_lines(parsed, account)
-    remarks = [ROUTE_REFUSED] if made.refuses_route else []
+    _report_unconverted_lines(parsed, report)
+    remarks = [NOTE_PRELOADED_ROUTE] if made.rejects_preloaded_route else []
     if "listen" not in settings.sections:
-        remarks.append(NO_ADDRESS)
+        remarks.append(NOTE_NO_LISTEN_ADDRESS)
     remarks += add_required_settings(settings, policy, translator.constants)
-    told = _collect_line_reports(read, account, source)
+    told = _collect_line_reports(preprocessor, report, source)
     gaps = _list_gaps(settings, policy)
     remarks += gaps
-    if read.ran_m4:
+    if preprocessor.ran_m4:
         remarks.append(f"{script.name} was preprocessed with m4.")
-    if names := unmet_ifdef_conditions(read.remarks):
+    if names := unmet_ifdef_conditions(preprocessor.remarks):
         reasons = ", ".join(names)
         remarks.append(f"Blocks were skipped because {reasons}. Define names with -A NAME.")
     summary = summarize_verdicts(told, bool(gaps))
@@ -146,13 +152,13 @@ def _convert(script: Path, defined: dict[str, str]) -> ConversionResult:
     address = settings.get_list_setting("listen", "udp")[0].partition("=")[0]
     domain = (settings.get_list_setting("node", "domains") or [address.rpartition(":")[0]])[0]
     has_routes = any(block.route_type == "route" and not block.name for block in parsed.blocks)
-    mode = read.mode | 0o600
+    mode = preprocessor.mode | 0o600
     return ConversionResult(
         files, told, summary, remarks, domain, has_routes, mode, settings.side_files
     )
 
 
-ROUTE_REFUSED: Final = (
+NOTE_PRELOADED_ROUTE: Final = (
     "Changed: initial requests with a preloaded Route are rejected. The original did not check."
 )
 
@@ -160,7 +166,7 @@ NOTE_UNSUPPORTED: Final = (
     "Requests that reach an unconverted statement get a 500 response until you rewrite it."
 )
 
-NO_ADDRESS: Final = (
+NOTE_NO_LISTEN_ADDRESS: Final = (
     "Set this server's address in [listen] of sipherd.toml: the script names none, and phones"
     " cannot reach 127.0.0.1."
 )
@@ -174,20 +180,20 @@ CALLED_ROUTE_TYPES: Final = ("route", "failure_route", "branch_route", "onreply_
 
 
 def _collect_line_reports(
-    read: Preprocessor, account: ReportCollector, source: TokenizedSource
+    preprocessor: Preprocessor, report: ReportCollector, source: TokenizedSource
 ) -> list[LineReport]:
     """Return the conversion report's entry for each script line that contains code."""
     said = {row for token in source.tokens for row in range(token.first_line, token.last_line + 1)}
     # a line may be included twice or come from an m4 macro
     verdicts: dict[str, list[ReportEntry]] = {}
-    for row, entries in enumerate(account.verdicts_per_line()):
-        if row in said and read.lines[row].text.strip():
-            found = entries or [ReportEntry(CONTINUED, "")]
-            verdicts.setdefault(read.lines[row].location, []).extend(found)
-    for remark in read.remarks:
-        verdict = DECIDE if remark.needs_decision else NOTHING_TO_DO
+    for row, entries in enumerate(report.verdicts_per_line()):
+        if row in said and preprocessor.lines[row].text.strip():
+            found = entries or [ReportEntry(VERDICT_CONTINUED, "")]
+            verdicts.setdefault(preprocessor.lines[row].location, []).extend(found)
+    for remark in preprocessor.remarks:
+        verdict = VERDICT_NEEDS_DECISION if remark.needs_decision else NOTHING_TO_DO
         verdicts.setdefault(remark.line.location, []).append(ReportEntry(verdict, remark.text))
-    lines = {each.location: each for each in read.all_lines if each.location in verdicts}
+    lines = {each.location: each for each in preprocessor.all_lines if each.location in verdicts}
     return [LineReport(line, _merge_verdicts(verdicts[place])) for place, line in lines.items()]
 
 
@@ -197,10 +203,12 @@ def _merge_verdicts(entries: list[ReportEntry]) -> ReportEntry:
     Entries that ask the operator for a decision are joined and get the highest of their severities.
     If there are none, "carried over" is preferred to "nothing to do".
     """
-    decisions = [each for each in entries if each.verdict == DECIDE]
+    decisions = [each for each in entries if each.verdict == VERDICT_NEEDS_DECISION]
     if not decisions:
-        return min(entries, key=lambda each: each.verdict != CARRIED)
+        return min(entries, key=lambda each: each.verdict != VERDICT_CONVERTED)
     text = "; ".join(dict.fromkeys(each.explanation for each in decisions))
     return ReportEntry(
-        DECIDE, text, min((each.severity for each in decisions), key=SEVERITIES.index)
+        VERDICT_NEEDS_DECISION,
+        text,
+        min((each.severity for each in decisions), key=SEVERITIES.index),
     )

@@ -15,17 +15,17 @@ from workers.convert.arguments import (
 )
 from workers.convert.assignments import emit_lookup_with_outputs
 from workers.convert.code import (
-    ADDED,
-    ATOM,
+    ATOM_PRECEDENCE,
     BOOL,
     FALSE,
     INT,
     LOOKUP_FAILURE_CODE,
     NONE,
-    NOTHING,
+    NONE_LITERAL,
     OPTIONAL,
-    OR,
+    OR_PRECEDENCE,
     STR,
+    SUM_PRECEDENCE,
     TRUE,
     PythonExpression,
     as_int,
@@ -34,67 +34,67 @@ from workers.convert.code import (
     negate_expression,
 )
 from workers.convert.flow_state import (
-    BRANCHES,
-    DYNAMIC_ROUTING,
-    GATEWAY,
-    GATEWAY_IN_URI,
-    NEW_TARGET,
-    NEXT_HOP,
-    SOCKET,
+    FACT_DYNAMIC_ROUTING,
+    FACT_GATEWAY_IN_URI,
+    FACT_GATEWAY_SELECTED,
+    FACT_MULTIPLE_BRANCHES,
+    FACT_NEXT_HOP_SET,
+    FACT_SEND_SOCKET_SET,
+    FACT_TARGET_CHANGED,
 )
 from workers.convert.grammar import Call, format_expression
-from workers.convert.mappings import CALLS
-from workers.convert.scope import KAMAILIO, REPLY, TranslationScope
+from workers.convert.mappings import SEVERITY_ROUTING
+from workers.convert.scope import IS_KAMAILIO_KEY, REPLY_CONTEXT, TranslationScope
 from workers.convert.transformations import build_substitution
-from workers.convert.variable_reads import APPLIES_CHANGES
+from workers.convert.variable_reads import APPLY_CHANGES_CALLS_KEY
 from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
 
-GATEWAY_FACTS: Final = (GATEWAY, GATEWAY_IN_URI, DYNAMIC_ROUTING)
-_IS_GATEWAY: Final = PythonExpression(
+GATEWAY_FACTS: Final = (FACT_GATEWAY_SELECTED, FACT_GATEWAY_IN_URI, FACT_DYNAMIC_ROUTING)
+_DESTINATION_IS_GATEWAY: Final = PythonExpression(
     'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL
 )
 SET_DESTINATION: Final = 'request.values["destination"] = {}'
-_CLEAR: Final = SET_DESTINATION.format("None")
-_USER: Final = "request.uri.user"
+_CLEAR_DESTINATION_CODE: Final = SET_DESTINATION.format("None")
+_RURI_USER_CODE: Final = "request.uri.user"
 
 
 # -- the Request-URI ------------------------------------------------------------------------------
 
 
-def _read_uri(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$ru` and its parts, which are null in a reply route."""
-    if scope.function.context == REPLY:
-        return NOTHING
+    if scope.function.context == REPLY_CONTEXT:
+        return NONE_LITERAL
     _note_dynamic_routing(scope)
-    is_kamailio = KAMAILIO in scope.constants
-    port = PythonExpression("request.uri.port or 5060", INT, OR)
+    is_kamailio = IS_KAMAILIO_KEY in scope.constants
+    port = PythonExpression("request.uri.port or 5060", INT, OR_PRECEDENCE)
     transport = f'request.uri.params.get("transport", "{"UDP" if is_kamailio else "udp"}")'
     return {
-        "rU": PythonExpression(f"{_USER} or None", OPTIONAL, OR),
+        "rU": PythonExpression(f"{_RURI_USER_CODE} or None", OPTIONAL, OR_PRECEDENCE),
         "rd": PythonExpression("request.uri.host", STR),
         "rp": as_str(port) if is_kamailio else port,
         "rP": PythonExpression(transport, STR),
-    }.get(named.base, PythonExpression("str(request.uri)", STR))
+    }.get(variable.base, PythonExpression("str(request.uri)", STR))
 
 
 def _note_dynamic_routing(scope: TranslationScope) -> None:
-    if scope.path.may(DYNAMIC_ROUTING):
+    if scope.path.kinds_with_fact(FACT_DYNAMIC_ROUTING):
         text = (
             "relay_to() puts the gateway's host, strip and prefix into the Request-URI only later"
         )
-        scope.add_report_note(text, CALLS)
+        scope.add_report_note(text, SEVERITY_ROUTING)
 
 
-def _emit_uri_change(scope: TranslationScope, text: str, moves: bool) -> PythonExpression:
-    """Emit a change of the Request-URI; `moves` is True if it changes the host or the port."""
-    if scope.function.context == REPLY:
+def _emit_uri_change(scope: TranslationScope, text: str, new_host: bool) -> PythonExpression:
+    """Emit a change of the Request-URI; `new_host` is True if it changes the host or the port."""
+    if scope.function.context == REPLY_CONTEXT:
         return scope.skip("a response has no Request-URI")
     scope.emit_line(text)
-    scope.add_facts(NEW_TARGET)
-    if not moves:
+    scope.add_facts(FACT_TARGET_CHANGED)
+    if not new_host:
         _note_dynamic_routing(scope)
-    elif scope.path.may(GATEWAY_IN_URI):  # the new URI replaces that gateway
-        scope.emit_guarded(_IS_GATEWAY, _CLEAR)
+    elif scope.path.kinds_with_fact(FACT_GATEWAY_IN_URI):  # the new URI replaces that gateway
+        scope.emit_guarded(_DESTINATION_IS_GATEWAY, _CLEAR_DESTINATION_CODE)
         scope.add_facts(removed=GATEWAY_FACTS[1:])
     return TRUE
 
@@ -108,7 +108,9 @@ def _assign_uri(scope: TranslationScope, named: ParsedVariable, code: PythonExpr
         _emit_uri_change(scope, f"request.change_uri(port={as_int(code).text})", True)
     else:
         is_optional = code.kind == OPTIONAL  # null leaves the URI as it is
-        uri = f"{code.as_operand(OR)} or request.uri" if is_optional else as_str(code).text
+        uri = (
+            f"{code.as_operand(OR_PRECEDENCE)} or request.uri" if is_optional else as_str(code).text
+        )
         _emit_uri_change(scope, f"request.uri = {uri}", True)
 
 
@@ -127,12 +129,16 @@ def _convert_change_user(scope: TranslationScope, call: Call) -> PythonExpressio
     """Translate `strip(2)`, `strip_tail(2)`, `prefix("+")` and `rewriteuser("100")`."""
     value = translate_argument(scope, call.arguments[0])
     if call.name == "strip":
-        user = f"{_USER}[{as_int(value).text}:]"
+        user = f"{_RURI_USER_CODE}[{as_int(value).text}:]"
     elif call.name == "strip_tail":
-        size = as_int(value).as_operand(ATOM)
-        user = f"{_USER}[:-{size}]" if re.match("[1-9]", size) else f"{_USER}[: -{size} or None]"
+        size = as_int(value).as_operand(ATOM_PRECEDENCE)
+        user = (
+            f"{_RURI_USER_CODE}[:-{size}]"
+            if re.match("[1-9]", size)
+            else f"{_RURI_USER_CODE}[: -{size} or None]"
+        )
     elif call.name == "prefix":
-        user = f"{as_str(value).as_operand(ADDED)} + {_USER}"
+        user = f"{as_str(value).as_operand(SUM_PRECEDENCE)} + {_RURI_USER_CODE}"
     else:
         user = as_str(value).text
     return _emit_uri_change(scope, f"request.change_uri(user={user})", False)
@@ -153,9 +159,9 @@ def _convert_change_host(scope: TranslationScope, call: Call) -> PythonExpressio
 def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `seturi("sip:...")` and `revert_uri()`."""
     is_revert = call.name == "revert_uri"
-    if is_revert and scope.is_variable_assigned(APPLIES_CHANGES):
+    if is_revert and scope.is_variable_assigned(APPLY_CHANGES_CALLS_KEY):
         why = "revert_uri() restores the received URI, even after msg_apply_changes()"
-        scope.add_report_note(why, CALLS)
+        scope.add_report_note(why, SEVERITY_ROUTING)
     uri = "request.original_uri" if is_revert else text_argument(scope, call).text
     return _emit_uri_change(scope, f"request.uri = {uri}", True)
 
@@ -163,13 +169,13 @@ def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
 def _convert_substitute_uri(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `subst_uri("/old/new/")` and `subst_user()`, if the script ignores the result."""
     is_user = call.name == "subst_user"
-    old = PythonExpression(_USER if is_user else "str(request.uri)", STR)
+    old = PythonExpression(_RURI_USER_CODE if is_user else "str(request.uri)", STR)
     new = build_substitution(scope, old, argument_text(scope, call))
     if new is None:
         return reject_call(scope, call, "use re.sub() on request.uri")
-    if call is not scope.unused_call:
+    if call is not scope.call_with_ignored_result:
         return reject_call(scope, call, "use re.subn() on request.uri to see whether it matches")
-    text = f"{new.as_operand(OR)} or {old.text}"
+    text = f"{new.as_operand(OR_PRECEDENCE)} or {old.text}"
     change = f"request.change_uri(user={text})" if is_user else f"request.uri = {text}"
     return _emit_uri_change(scope, change, not is_user)
 
@@ -179,8 +185,8 @@ def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpressi
         text = (
             f"alias_lookup() reads the table dbaliases, not {table}: create a view with that name"
         )
-        scope.add_report_note(text, CALLS)
-    scope.add_facts(NEW_TARGET)
+        scope.add_report_note(text, SEVERITY_ROUTING)
+    scope.add_facts(FACT_TARGET_CHANGED)
     return PythonExpression("await request.alias_lookup()", BOOL)
 
 
@@ -205,22 +211,25 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate Kamailio's `lookup(table, uri)` and OpenSIPS' `lookup(table, flags, uri)`."""
     if _is_other_table(scope, call):
         return FALSE
-    at = 1 if KAMAILIO in scope.constants else 2
+    at = 1 if IS_KAMAILIO_KEY in scope.constants else 2
     given = f", {text_argument(scope, call, at).text}" if argument_text(scope, call, at) else ""
     scope.rc = PythonExpression("-1", INT) if given else LOOKUP_FAILURE_CODE
     if scope.modparam("registrar.append_branches") == "0":
         given += ", limit=1"
-    scope.add_facts(NEXT_HOP, NEW_TARGET, BRANCHES)
+    scope.add_facts(FACT_NEXT_HOP_SET, FACT_TARGET_CHANGED, FACT_MULTIPLE_BRANCHES)
     return PythonExpression(f"lookup(request{given})", BOOL)
 
 
 def _is_other_table(scope: TranslationScope, call: Call) -> bool:
-    """Report a location table that the script never saves to, such as "aliases"."""
+    """Return True, and report it, if a call uses a location table that the script never saves to.
+
+    An example is the table "aliases".
+    """
     table = argument_text(scope, call)
     if table in ("", "location") or re.search(rf"save\(\s*.?{re.escape(table)}", scope.script_text):
         return False
     text = f"{format_expression(call)}: nothing is saved there; sipherd has one location table"
-    scope.add_report_note(text, CALLS)
+    scope.add_report_note(text, SEVERITY_ROUTING)
     return True
 
 
@@ -230,9 +239,9 @@ def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression
         return FALSE
     if argument_text(scope, call, 1):
         uri = text_argument(scope, call, 1).text
-    elif KAMAILIO in scope.constants:
+    elif IS_KAMAILIO_KEY in scope.constants:
         text = "bool(find_contacts(request, request.uri)) or request.is_method_unsupported"
-        return PythonExpression(text, BOOL, OR)
+        return PythonExpression(text, BOOL, OR_PRECEDENCE)
     else:
         uri = 'request.to_uri if request.method == "REGISTER" else request.from_uri'
     return PythonExpression(f"bool(find_contacts(request, {uri}))", BOOL)
@@ -246,7 +255,7 @@ def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpress
         )
     else:
         scope.emit_line(f"append_branch(request{uri})")
-    scope.add_facts(NEXT_HOP, BRANCHES)
+    scope.add_facts(FACT_NEXT_HOP_SET, FACT_MULTIPLE_BRANCHES)
     return TRUE
 
 
@@ -258,57 +267,67 @@ def emit_next_hop(
 ) -> None:
     """Emit `$du = code`, which also replaces a contact or gateway; null clears it."""
     is_null = code.kind == NONE or constant_value(code) == ""
-    if is_null and not scope.path.may(NEXT_HOP):
+    if is_null and not scope.path.kinds_with_fact(FACT_NEXT_HOP_SET):
         scope.skip("no next hop is set here")
-    elif is_null and scope.path.may(GATEWAY_IN_URI):
-        scope.emit_guarded(negate_expression(_IS_GATEWAY), _CLEAR)  # that gateway is not in $du
+    elif is_null and scope.path.kinds_with_fact(FACT_GATEWAY_IN_URI):
+        scope.emit_guarded(
+            negate_expression(_DESTINATION_IS_GATEWAY), _CLEAR_DESTINATION_CODE
+        )  # that gateway is not in $du
     else:
         value = "None" if is_null else code.text if code.kind == OPTIONAL else as_str(code).text
         scope.emit_line(template.format(value))
-        if scope.path.may(DYNAMIC_ROUTING):
-            scope.add_report_note("the next hop replaces the gateway and its Request-URI", CALLS)
-        scope.add_facts(NEXT_HOP, NEW_TARGET, removed=GATEWAY_FACTS)
+        if scope.path.kinds_with_fact(FACT_DYNAMIC_ROUTING):
+            scope.add_report_note(
+                "the next hop replaces the gateway and its Request-URI", SEVERITY_ROUTING
+            )
+        scope.add_facts(FACT_NEXT_HOP_SET, FACT_TARGET_CHANGED, removed=GATEWAY_FACTS)
 
 
-def _read_next_hop(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$du` and its parts."""
-    if scope.function.context == REPLY:
-        return NOTHING
-    if scope.path.may(GATEWAY_IN_URI):
-        scope.add_report_note(f"${named.base} is the gateway's here, but was null", CALLS)
-    if named.base == "du":
+    if scope.function.context == REPLY_CONTEXT:
+        return NONE_LITERAL
+    if scope.path.kinds_with_fact(FACT_GATEWAY_IN_URI):
+        scope.add_report_note(
+            f"${variable.base} is the gateway's here, but was null", SEVERITY_ROUTING
+        )
+    if variable.base == "du":
         return PythonExpression("destination_uri(request)", OPTIONAL)
-    part = {"dd": "host", "dp": "port", "dP": "transport"}[named.base]
+    part = {"dd": "host", "dp": "port", "dP": "transport"}[variable.base]
     code = translate_variable(scope, f"$(du{{uri.{part}}})")
-    default = {"dp": "5060", "dP": "UDP" if KAMAILIO in scope.constants else "udp"}.get(named.base)
-    text = f'destination_uri(request) and ({as_str(code).as_operand(OR)} or "{default}")'
+    default = {"dp": "5060", "dP": "UDP" if IS_KAMAILIO_KEY in scope.constants else "udp"}.get(
+        variable.base
+    )
+    text = f'destination_uri(request) and ({as_str(code).as_operand(OR_PRECEDENCE)} or "{default}")'
     return PythonExpression(f"({text})", OPTIONAL) if default else code
 
 
 def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `setdsturi("sip:10.0.0.1")` and `resetdsturi()`."""
-    emit_next_hop(scope, NOTHING if call.name == "resetdsturi" else text_argument(scope, call))
+    emit_next_hop(scope, NONE_LITERAL if call.name == "resetdsturi" else text_argument(scope, call))
     return TRUE
 
 
 def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
     """Emit the code that sets an argument of the later relays, such as `timeout`."""
-    if scope.function.context == REPLY:
-        scope.add_report_note(f"{name} cannot be changed once the request is relayed", CALLS)
+    if scope.function.context == REPLY_CONTEXT:
+        scope.add_report_note(
+            f"{name} cannot be changed once the request is relayed", SEVERITY_ROUTING
+        )
         return
     scope.emit_line(f'set_relay_option(request, "{name}", {value})')
-    scope.add_facts(NEXT_HOP)
+    scope.add_facts(FACT_NEXT_HOP_SET)
 
 
 def _emit_socket(scope: TranslationScope, socket: PythonExpression) -> None:
     """Emit `$fs = socket`, where the socket is "udp:192.0.2.1:5060"."""
-    if scope.function.context == REPLY:
+    if scope.function.context == REPLY_CONTEXT:
         scope.skip("a response leaves by the socket on which its request arrived")
         return
     if re.search(r"(?:^|:)[^\W\d][\w.-]*(?::\d+)?$", constant_value(socket) or ""):
-        scope.add_report_note(f"{socket.text}: name the socket by its IP address", CALLS)
+        scope.add_report_note(f"{socket.text}: name the socket by its IP address", SEVERITY_ROUTING)
     scope.emit_line(f"set_send_socket(request, {as_str(socket).text})")
-    scope.add_facts(NEXT_HOP, SOCKET)
+    scope.add_facts(FACT_NEXT_HOP_SET, FACT_SEND_SOCKET_SET)
 
 
 def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:

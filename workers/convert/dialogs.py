@@ -16,10 +16,10 @@ from workers.convert.arguments import (
 from workers.convert.assignments import emit_variable_assignment
 from workers.convert.code import (
     BOOL,
-    COMPARED,
+    COMPARISON_PRECEDENCE,
     FALSE,
     INT,
-    OR,
+    OR_PRECEDENCE,
     TRUE,
     PythonExpression,
     as_int,
@@ -31,18 +31,18 @@ from workers.convert.code import (
     negate_expression,
     quote_python_string,
 )
-from workers.convert.flow_state import BRANCHES, NEXT_HOP
+from workers.convert.flow_state import FACT_MULTIPLE_BRANCHES, FACT_NEXT_HOP_SET
 from workers.convert.grammar import BinaryOperation, Call, Literal, Variable, format_expression
-from workers.convert.mappings import CALLS, COMFORT, RECORDS
+from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, SEVERITY_ROUTING
 from workers.convert.matching import build_method_test
 from workers.convert.messages import build_initial_request_test
-from workers.convert.report import CARRIED
+from workers.convert.report import VERDICT_CONVERTED
 from workers.convert.scope import (
-    BRANCH,
+    BRANCH_CONTEXT,
     CHECKS_PRELOADED_ROUTE,
     DIALOG_FLAG,
-    REPLY,
-    REQUEST,
+    REPLY_CONTEXT,
+    REQUEST_CONTEXT,
     TranslationScope,
 )
 from workers.convert.variables import ParsedVariable, python_flag_name, translate_variable
@@ -54,17 +54,23 @@ _ROUTE_PARAMETERS: Final = "$dlg_var(route_params)"
 
 
 def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `loose_route()`: a dialog needs our own Route, and a new request a further one."""
-    if scope.path.may(NEXT_HOP):  # a further Route entry replaces the next hop
+    """Translate `loose_route()` into a test of the Route headers.
+
+    It is true for an in-dialog request with this server's own Route, and for an initial request
+    with a further Route.
+    """
+    if scope.path.kinds_with_fact(FACT_NEXT_HOP_SET):  # a further Route entry replaces the next hop
         scope.emit_guarded(
             PythonExpression("request.has_route", BOOL), 'request.values["destination"] = None'
         )
     if scope.path.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL)
-    if scope.function.context == REQUEST:
+    if scope.function.context == REQUEST_CONTEXT:
         scope.constants[CHECKS_PRELOADED_ROUTE] = ""
     if scope.path.in_dialog is None:
-        return PythonExpression("request.came_by_our_route or request.has_route", BOOL, OR)
+        return PythonExpression(
+            "request.came_by_our_route or request.has_route", BOOL, OR_PRECEDENCE
+        )
     return PythonExpression("request.has_route", BOOL)
 
 
@@ -72,7 +78,7 @@ def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `record_route()`; with Kamailio's topoh or topos, it hides the topology."""
     if call.name != "record_route":
         text = f'{format_expression(call)}: set the advertised address with [listen] udp = ["a=b"]'
-        scope.add_report_note(text, CALLS)
+        scope.add_report_note(text, SEVERITY_ROUTING)
     if not re.search(r"loadmodule[^\n]*\btopo[hs]\b", scope.script_text):
         scope.emit_line("request.record_route()")
     else:
@@ -93,10 +99,15 @@ def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpress
 def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `add_path()`, and `mid_registrar_save()` if it forwards every REGISTER."""
     if call.name == "mid_registrar_save":
-        if scope.function.context == REPLY or scope.modparam("mid_registrar.mode") not in ("", "0"):
+        if scope.function.context == REPLY_CONTEXT or scope.modparam("mid_registrar.mode") not in (
+            "",
+            "0",
+        ):
             return reject_call(scope, call, "this mid-registrar feature is not supported")
         if scope.modparam("mid_registrar.insertion_mode") not in ("1", "path"):
-            scope.add_report_note("the upstream registrar must support Path (RFC 3327)", CALLS)
+            scope.add_report_note(
+                "the upstream registrar must support Path (RFC 3327)", SEVERITY_ROUTING
+            )
     scope.skip("only a REGISTER needs a Path")
     scope.emit_guarded(build_method_test(scope, {"REGISTER"}), "request.add_path()")
     return TRUE
@@ -111,8 +122,10 @@ def _convert_route_parameter(scope: TranslationScope, call: Call) -> PythonExpre
         is_in_dialog = negate_expression(build_initial_request_test(scope))
         return logical_and(is_in_dialog, scope.translate_as_condition(test))
     if "check_route_param" not in scope.script_text:
-        scope.add_report_note(f"{format_expression(call)}: Record-Route stays unchanged", COMFORT)
-    elif scope.path.has_new_call:
+        scope.add_report_note(
+            f"{format_expression(call)}: Record-Route stays unchanged", SEVERITY_MINOR
+        )
+    elif scope.path.has_initial_invite:
         parts = [translate_variable(scope, _ROUTE_PARAMETERS), text_argument(scope, call)]
         scope.emit_line(f'set_dialog_variable(request, "route_params", {concatenate(parts).text})')
     return scope.skip("only the initial INVITE's Record-Route counts")
@@ -135,7 +148,9 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
     kind = re.sub(r"^(?:reset|set|is)|set$", "", call.name)
     name = python_flag_name(given.text if isinstance(given, Literal) else value)
     # `#!define` can give one flag several names
-    name = scope.twins.setdefault((kind, f"={value}"), scope.twins.get((kind, name), name))
+    name = scope.python_names.setdefault(
+        (kind, f"={value}"), scope.python_names.get((kind, name), name)
+    )
     is_nat = kind == "bflag" and value == scope.modparam("usrloc.nat_bflag")
     if call.name.startswith("is"):
         return _read_flag(scope, call, name, is_nat)
@@ -143,18 +158,26 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.emit_side_effects(_create_dialog(scope, ""))
     if call.name == "setbflag" and not is_nat and "REGISTER" in scope.path.methods:
         scope.get_variable_usage(f"registered {name}").value_types.add(BOOL)
-    if kind == "bflag" and scope.function.context == BRANCH and scope.path.may(BRANCHES):
+    if (
+        kind == "bflag"
+        and scope.function.context == BRANCH_CONTEXT
+        and scope.path.kinds_with_fact(FACT_MULTIPLE_BRANCHES)
+    ):
         scope.get_variable_usage(f"per branch {name}").value_types.add(BOOL)
     scope.write_variable(name, TRUE if call.name.startswith("set") else FALSE)
     return scope.skip("no converted statement tests this flag")
 
 
 def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> PythonExpression:
-    flag, has_contact = scope.read_variable(name), scope.path.may(NEXT_HOP)
+    flag, has_contact = scope.read_variable(name), scope.path.kinds_with_fact(FACT_NEXT_HOP_SET)
     if has_contact and scope.is_variable_assigned(f"registered {name}"):
-        scope.add_report_note(f"{format_expression(call)}: a binding stores no such flag", CALLS)
+        scope.add_report_note(
+            f"{format_expression(call)}: a binding stores no such flag", SEVERITY_ROUTING
+        )
     if scope.is_variable_assigned(f"per branch {name}"):
-        scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag", CALLS)
+        scope.add_report_note(
+            f"{format_expression(call)}: parallel branches share the flag", SEVERITY_ROUTING
+        )
     if is_nat and has_contact:
         return logical_or(flag, PythonExpression("is_nat_contact(request)", BOOL))
     return flag
@@ -165,10 +188,12 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
 
 def _create_dialog(scope: TranslationScope, flags: str) -> PythonExpression:
     """Return the code that tracks the call if the request is an initial INVITE."""
-    if not scope.path.has_new_call:
+    if not scope.path.has_initial_invite:
         return scope.skip("only an initial INVITE creates a dialog")
     if not re.search(r"record_route|topology_hiding", scope.script_text):
-        scope.add_report_note("sipherd adds Record-Route to every call that it tracks", COMFORT)
+        scope.add_report_note(
+            "sipherd adds Record-Route to every call that it tracks", SEVERITY_MINOR
+        )
     if scope.modparam("dialog.send_bye") == "1":
         flags += "B"
     is_other = logical_or(
@@ -197,14 +222,14 @@ def _assign_dialog_timeout(scope: TranslationScope, _: object, code: PythonExpre
 
 
 def _assign_dialog_context(
-    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
-    if named.argument == "timeout":
-        _assign_dialog_timeout(scope, named, code)
-    elif named.argument == "timeout_bye" and constant_number(as_int(code)):
+    if variable.argument == "timeout":
+        _assign_dialog_timeout(scope, variable, code)
+    elif variable.argument == "timeout_bye" and constant_number(as_int(code)):
         scope.emit_side_effects(_create_dialog(scope, "B"))
     else:
-        scope.add_report_note(f"$dlg_ctx({named.argument}) is not converted", CALLS)
+        scope.add_report_note(f"$dlg_ctx({variable.argument}) is not converted", SEVERITY_ROUTING)
 
 
 def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -220,7 +245,7 @@ def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
     if call.name == "is_in_profile":
         profiles = 'getattr(request.dialog, "profiles", ())'
         text = f"({given}) in {profiles}" if has_value else f"{name} in dict({profiles})"
-        return PythonExpression(text, BOOL, COMPARED)
+        return PythonExpression(text, BOOL, COMPARISON_PRECEDENCE)
     verb = "join" if call.name == "set_dlg_profile" else "leave"
     return PythonExpression(f"request.{verb}_profile({given})", BOOL)
 
@@ -233,17 +258,19 @@ def _convert_accounting(scope: TranslationScope, call: Call) -> PythonExpression
     scope.constants["[dialog] cdr_file"] = '"calls.jsonl"'
     if "db" in argument_text(scope, call):
         scope.constants["[dialog] cdr_tables"] = "true"
-    scope.report.record_verdict(scope.row, scope.row, CARRIED, "[dialog]: every call gets a CDR")
+    scope.report.record_verdict(
+        scope.row, scope.row, VERDICT_CONVERTED, "[dialog]: every call gets a CDR"
+    )
     if scope.path.methods.isdisjoint(("INVITE", "BYE")):
-        scope.add_report_note(f"{format_expression(call)}: only calls get CDRs", RECORDS)
+        scope.add_report_note(f"{format_expression(call)}: only calls get CDRs", SEVERITY_RECORDS)
     return TRUE
 
 
 def _assign_cdr_field(
-    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     """Translate `$acc_extra(name) = value` into a dialog variable, which the CDR can include."""
-    emit_variable_assignment(scope, f"$dlg_var({named.argument})", as_str(code))
+    emit_variable_assignment(scope, f"$dlg_var({variable.argument})", as_str(code))
 
 
 HANDLERS: Final[dict[str, Handler]] = {

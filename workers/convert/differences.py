@@ -8,11 +8,11 @@ from itertools import zip_longest
 from typing import Final
 
 from proxy.sip.message import parse
-from workers.convert.scenarios import Captured, Step
+from workers.convert.scenarios import CapturedMessage, Step
 
-TOLERANCE_S, TOLERANCE_FRACTION = 0.4, 0.1  # of a delay
+DELAY_TOLERANCE_S, DELAY_TOLERANCE_FRACTION = 0.4, 0.1  # of a delay
 # Headers that each server fills in its own way. docs/migrate.md lists what is not compared.
-_IGNORED: Final = (
+_IGNORED_HEADERS: Final = (
     "content-length",
     "max-forwards",
     "max-breadth",
@@ -21,7 +21,7 @@ _IGNORED: Final = (
     "p-registrar-error",
 )
 # Header name, and what is removed from its value: tokens that only their author reads.
-_OPAQUE: Final = {
+_OPAQUE_TOKEN_PATTERNS: Final = {
     "via": r"(?::5060)?;.*",
     "route": r";(?!transport=)[^;>]*",
     "record-route": r";(?!transport=)[^;>]*|:5060",
@@ -32,7 +32,7 @@ _OPAQUE: Final = {
 }
 
 
-def describe_message(captured: Captured) -> list[str]:
+def describe_message(captured: CapturedMessage) -> list[str]:
     """Return the lines by which a message is compared: flow and start line, headers, body."""
     (transport, (host, port), server), message = captured.flow, parse(captured.data)
     head, _, body = captured.data.decode("utf-8", "replace").partition("\r\n\r\n")
@@ -45,7 +45,7 @@ def describe_message(captured: Captured) -> list[str]:
     found = [f"{transport} {source} > {host}:{port} {start.replace('SIP/2.0', '').strip()}"]
     if method == "CANCEL" or is_internal or (method == "ACK" and len(message.named(b"Via")) == 1):
         return found  # the server's own message
-    ignored = _IGNORED + (
+    ignored = _IGNORED_HEADERS + (
         ("accept", "allow", "supported")
         if method in ("OPTIONS", "REGISTER") and not message.is_request
         else ()
@@ -54,15 +54,20 @@ def describe_message(captured: Captured) -> list[str]:
         (name.strip().lower(), value) for name, _, value in (h.partition(":") for h in lines)
     ]
     for name, value in sorted(headers, key=lambda each: each[0]):
-        for each in re.split(r",\s*(?=<|SIP/)", value) if name in _OPAQUE else [value]:
-            line = f"  {name}: {re.sub(_OPAQUE.get(name, '$^'), '', each.strip())}"
+        for each in (
+            re.split(r",\s*(?=<|SIP/)", value) if name in _OPAQUE_TOKEN_PATTERNS else [value]
+        ):
+            line = f"  {name}: {re.sub(_OPAQUE_TOKEN_PATTERNS.get(name, '$^'), '', each.strip())}"
             if name not in ignored and not (name.endswith("-authenticate") and line in found):
                 found.append(line)
     return [*found, *(f"  | {line}" for line in body.splitlines())]
 
 
 def describe_step(step: Step | None) -> list[str]:
-    """Return the lines of all messages of a step; `None` is a step that a server did not reach."""
+    """Return the text lines that represent the messages a server sent in one scenario step.
+
+    `step` is None if the server did not get that far.
+    """
     if step is None:
         return []
     return [f"after {step[0]}:", *(line for each in step[1] for line in describe_message(each))]
@@ -75,7 +80,10 @@ def find_differences(old: list[Step], new: list[Step]) -> list[str]:
         if lines:
             return [each for each in lines[3:] if not each.startswith("   ")]
         for one, other in zip(theirs[1], ours[1], strict=True):
-            if abs(one.delay_s - other.delay_s) > TOLERANCE_S + TOLERANCE_FRACTION * one.delay_s:
+            if (
+                abs(one.delay_s - other.delay_s)
+                > DELAY_TOLERANCE_S + DELAY_TOLERANCE_FRACTION * one.delay_s
+            ):
                 times = f"-  after {one.delay_s:.1f} s", f"+  after {other.delay_s:.1f} s"
                 return [f" after {theirs[0]}:", f" {describe_message(one)[0]}", *times]
     return []

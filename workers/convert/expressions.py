@@ -7,17 +7,17 @@ from typing import Final
 from workers.convert.called_routes import translate_route_call
 from workers.convert.calls import translate_call
 from workers.convert.code import (
-    ADDED,
     ANY,
-    ATOM,
+    ATOM_PRECEDENCE,
     BOOL,
     FALSE,
     INT,
-    MIXED,
     NONE,
-    NOTHING,
+    NONE_LITERAL,
     OPTIONAL,
     STR,
+    STR_OR_INT,
+    SUM_PRECEDENCE,
     TRUE,
     PythonExpression,
     as_bool,
@@ -52,19 +52,19 @@ from workers.convert.grammar import (
     Variable,
     format_expression,
 )
-from workers.convert.mappings import SAFETY
+from workers.convert.mappings import SEVERITY_SECURITY
 from workers.convert.scope import StatementNeededError, TranslationScope
 from workers.convert.storage import ZERO
 from workers.convert.tokens import ADDRESS
 from workers.convert.variable_reads import read_variable
 from workers.convert.variables import as_text, is_kamailio, script_constant_value
 
-ON_ITS_OWN: Final = "move it into a separate condition"
-_CONDITIONS: Final = frozenset(["!", "defined", "&&", "||", *COMPARISON_OPERATORS])
+SEPARATE_CONDITION_HINT: Final = "move it into a separate condition"
+_BOOLEAN_OPERATORS: Final = frozenset(["!", "defined", "&&", "||", *COMPARISON_OPERATORS])
 # Both servers round towards 0 and survive division by zero; Python rounds down and raises.
-_DIVISIONS: Final = {"/": "quotient", "%": "remainder"}
+_DIVISION_HELPERS: Final = {"/": "quotient", "%": "remainder"}
 _KEYWORD_VALUES: Final = {
-    "null": NOTHING,
+    "null": NONE_LITERAL,
     "max_len": PythonExpression("65535", INT),
     **dict.fromkeys(("yes", "true", "on", "enable"), PythonExpression("1", INT)),
     **dict.fromkeys(("no", "false", "off", "disable"), ZERO),
@@ -99,7 +99,9 @@ def _is_condition(value: Expression) -> bool:
     """Return True for an expression that yields true or false, rather than a value."""
     if isinstance(value, Call):
         return value.name not in VALUE_OPERATORS
-    return isinstance(value, UnaryOperation | BinaryOperation) and value.operator in _CONDITIONS
+    return (
+        isinstance(value, UnaryOperation | BinaryOperation) and value.operator in _BOOLEAN_OPERATORS
+    )
 
 
 def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpression:
@@ -126,7 +128,7 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
         scope.nodes[:],
         set(scope.function.assigned_variables),
     )
-    scope.conditional += 1
+    scope.short_circuit_depth += 1
     try:
         right = (
             _translate_operand(scope, value.right) if scope.path else (TRUE if is_and else FALSE)
@@ -135,9 +137,9 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
             after = start.merged_with(scope.path)
     except StatementNeededError:
         scope.nodes[:] = nodes  # undo any change that `b` made to earlier lines
-        right = scope.report_unsupported(format_expression(value.right), ON_ITS_OWN)
+        right = scope.report_unsupported(format_expression(value.right), SEPARATE_CONDITION_HINT)
     finally:
-        scope.conditional -= 1
+        scope.short_circuit_depth -= 1
         scope.path, scope.function.assigned_variables = after, assigned
     return logical_and(left, right) if is_and else logical_or(left, right)
 
@@ -158,20 +160,24 @@ def translate_value(scope: TranslationScope, value: Expression) -> PythonExpress
     if isinstance(value, Variable):
         return read_variable(scope, value.text)
     if isinstance(value, Literal):
-        return _literal(scope, value)
+        return _translate_literal(scope, value)
     if isinstance(value, Call):
         is_route = value.name == "route"
         return translate_route_call(scope, value, INT) if is_route else translate_call(scope, value)
     if _is_condition(value):
         return as_bool(translate_condition(scope, value))
     if isinstance(value, BinaryOperation):
-        return _translate_sum(scope, value) if value.operator == "+" else _calculate(scope, value)
+        return (
+            _translate_sum(scope, value)
+            if value.operator == "+"
+            else _translate_arithmetic(scope, value)
+        )
     if value.operator == "(str)":
         return as_str(translate_value(scope, value.operand))
     number = translate_number(scope, value.operand)
     if value.operator not in ("-", "~"):
         return number
-    text = f"({number.text})" if number.text.startswith("-") else number.as_operand(ATOM)
+    text = f"({number.text})" if number.text.startswith("-") else number.as_operand(ATOM_PRECEDENCE)
     return PythonExpression(f"{value.operator}{text}", INT)
 
 
@@ -180,34 +186,36 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
     left = translate_value(scope, value.left)
     if left.kind in (INT, BOOL):
         right = translate_number(scope, value.right)
-        text = f"{as_int(left).as_operand(ADDED)} + {right.as_operand(ADDED)}"
-        return PythonExpression(text, INT, ADDED)
+        text = f"{as_int(left).as_operand(SUM_PRECEDENCE)} + {right.as_operand(SUM_PRECEDENCE)}"
+        return PythonExpression(text, INT, SUM_PRECEDENCE)
     right = translate_value(scope, as_text(value.right))
     right = as_int(right) if right.kind == BOOL else right
     if left.kind in (STR, OPTIONAL, NONE):
         if constant_number(right) is not None and not is_kamailio(scope) and left.kind != NONE:
             note_mixed_types(scope, value)
         return concatenate([left, right])
-    kind = ANY if is_unsupported(left) else MIXED
+    kind = ANY if is_unsupported(left) else STR_OR_INT
     return PythonExpression(f"plus({left.text}, {right.text})", kind)
 
 
-def _calculate(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
+def _translate_arithmetic(scope: TranslationScope, value: BinaryOperation) -> PythonExpression:
     """Translate an integer operation other than `+`."""
     sign = value.operator
-    if sign not in (*_DIVISIONS, "-", "*", "&", "|", "^", "<<", ">>"):
+    if sign not in (*_DIVISION_HELPERS, "-", "*", "&", "|", "^", "<<", ">>"):
         return scope.report_unsupported(format_expression(value), "unknown operator")
     left, right = translate_number(scope, value.left), translate_number(scope, value.right)
-    if sign in _DIVISIONS:
-        return PythonExpression(f"{_DIVISIONS[sign]}({left.text}, {right.text})", INT)
-    text = f"{left.as_operand(ADDED + 1)} {sign} {right.as_operand(ADDED + 1)}"
+    if sign in _DIVISION_HELPERS:
+        return PythonExpression(f"{_DIVISION_HELPERS[sign]}({left.text}, {right.text})", INT)
+    text = f"{left.as_operand(SUM_PRECEDENCE + 1)} {sign} {right.as_operand(SUM_PRECEDENCE + 1)}"
     # bit operators bind less tightly than +
     return (
-        PythonExpression(text, INT, ADDED) if sign in "-*" else PythonExpression(f"({text})", INT)
+        PythonExpression(text, INT, SUM_PRECEDENCE)
+        if sign in "-*"
+        else PythonExpression(f"({text})", INT)
     )
 
 
-def _literal(scope: TranslationScope, value: Literal) -> PythonExpression:
+def _translate_literal(scope: TranslationScope, value: Literal) -> PythonExpression:
     """Translate a string, number, defined name or keyword into Python code."""
     constant = script_constant_value(scope, value)
     if constant is not None:
@@ -220,4 +228,4 @@ def _literal(scope: TranslationScope, value: Literal) -> PythonExpression:
         return read_variable(scope, KEYWORD_VARIABLES.get(text, text))
     if value.kind == ADDRESS or value.text in scope.defined:
         return str_literal(text)
-    return scope.report_unsupported(text, "unknown keyword", SAFETY)
+    return scope.report_unsupported(text, "unknown keyword", SEVERITY_SECURITY)

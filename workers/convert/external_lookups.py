@@ -16,8 +16,8 @@ from workers.convert.code import (
     BOOL,
     FALSE,
     INT,
-    MIXED,
     STR,
+    STR_OR_INT,
     TRUE,
     PythonExpression,
     as_str,
@@ -32,12 +32,12 @@ from workers.convert.grammar import (
     Variable,
     format_expression,
 )
-from workers.convert.mappings import CALLS, RECORDS, SAFETY
+from workers.convert.mappings import SEVERITY_RECORDS, SEVERITY_ROUTING, SEVERITY_SECURITY
 from workers.convert.scope import TranslationScope
 from workers.convert.storage import avp_stack, sql_result_key
 from workers.convert.value_runtime import number_of
 from workers.convert.variables import (
-    JOINED,
+    NULL_AS_EMPTY_TRANSFORMATION,
     SCRIPT_VARIABLE_CLASSES,
     is_kamailio,
     parse_variable,
@@ -50,16 +50,20 @@ from workers.convert.variables import (
     translate_variable,
 )
 
-_READS: Final = re.compile(r"\s*(?:select|with)\b", re.I)
-_WRITES: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.I)
+_SQL_READ_PATTERN: Final = re.compile(r"\s*(?:select|with)\b", re.I)
+_SQL_WRITE_PATTERN: Final = re.compile(r"\s*(?:insert|update|delete|replace)\b", re.I)
 # In a statement under analysis, each variable is its number between these two characters.
-_VARIABLE: Final = re.compile("\x01(\\d+)\x02")
-_VALUE: Final = re.compile(r"""'((?:[^'\\]|''|\\.)*)'|"([^"]*\x01[^"]*)"|(\x01\d+\x02)""", re.S)
-_OPERATOR: Final = r"[=<>|*/+-]|\b(?:[ri]?like|regexp|between|limit|offset)\b"
-_KEYWORD: Final = r"[,(]|\b(?:select|where|having|on|and|or|not|when|then|else|escape)"
+_VARIABLE_PLACEHOLDER: Final = re.compile("\x01(\\d+)\x02")
+_SQL_VALUE_PATTERN: Final = re.compile(
+    r"""'((?:[^'\\]|''|\\.)*)'|"([^"]*\x01[^"]*)"|(\x01\d+\x02)""", re.S
+)
+_SQL_OPERATOR_REGEX: Final = r"[=<>|*/+-]|\b(?:[ri]?like|regexp|between|limit|offset)\b"
+_SQL_KEYWORD_REGEX: Final = r"[,(]|\b(?:select|where|having|on|and|or|not|when|then|else|escape)"
 _UNTYPED_ARGUMENT: Final = re.compile(r"(?i)\b(?:concat\w*|format|jsonb?_build_\w+) ?\([^()]*:\w")
 _SQL_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "0": "\0", "%": "\\%", "_": "\\_"}
-_ESCAPING: Final = re.compile(r"\{(?:s\.escape\.common|sql\.val(?:\.str|\.int)?)\}\)$")
+_SQL_ESCAPE_TRANSFORMATION: Final = re.compile(
+    r"\{(?:s\.escape\.common|sql\.val(?:\.str|\.int)?)\}\)$"
+)
 
 
 class UnsafeStatementError(ValueError):
@@ -75,11 +79,11 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     text, outputs = (argument_text(scope, call, is_sqlops + at) for at in (0, 1))
     text = _assigned_statement(scope, text)
     text = re.sub(r"(?i)^\s*truncate(?:\s+table)?\s+", "DELETE FROM ", text)
-    is_read = bool(_READS.match(text))
+    is_read = bool(_SQL_READ_PATTERN.match(text))
     try:
         if len(call.arguments) > is_sqlops + 2:
             raise UnsafeStatementError("sipherd runs all statements on the [storage] databases")
-        if not is_read and not _WRITES.match(text):
+        if not is_read and not _SQL_WRITE_PATTERN.match(text):
             raise UnsafeStatementError("it is not a literal SELECT, INSERT, UPDATE or DELETE")
         if is_sqlops and call.name != "sql_pvquery" and not re.fullmatch(r"\w*", outputs):
             raise UnsafeStatementError("the name of the result must be a constant")
@@ -89,7 +93,7 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
             raise UnsafeStatementError("PostgreSQL needs CAST(:name AS text) in this function")
         (encode_sql_query if is_read else encode_sql_write)(statement, dict.fromkeys(values), 1)
     except ValueError as error:
-        return scope.report_unsupported(format_expression(call), str(error), SAFETY)
+        return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
     given = "".join(f", {name}={value}" for name, value in values.items())
     method = "sql_query" if is_read else "sql_execute"
     code = (
@@ -99,7 +103,9 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.emit_line(code)
         return TRUE if is_sqlops else FALSE
     if not scope.can_await:
-        return scope.report_unsupported(format_expression(call), "this route cannot wait", RECORDS)
+        return scope.report_unsupported(
+            format_expression(call), "this route cannot wait", SEVERITY_RECORDS
+        )
     scope.emit_line(f"answer = await {code}")
     if is_read:
         _emit_outputs(scope, call, outputs)
@@ -116,7 +122,7 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _assigned_statement(scope: TranslationScope, text: str) -> str:
     """Return the SQL that the previous statement has put into the variable `text`, else `text`."""
-    last = scope.above[-1] if scope.above else None
+    last = scope.preceding_statements[-1] if scope.preceding_statements else None
     if not isinstance(last, AssignStatement) or format_expression(last.target) != text:
         return text
     parts: list[Expression] = []
@@ -128,7 +134,11 @@ def _assigned_statement(scope: TranslationScope, text: str) -> str:
         constant = script_constant_value(scope, each)
         if isinstance(each, Variable) and each.text != text:
             is_text = parse_variable(each.text).base == "_s"
-            made += each.text[4:-1] if is_text else f"{_delimited(each.text)[:-1]}{{{JOINED}}})"
+            made += (
+                each.text[4:-1]
+                if is_text
+                else f"{_strip_sql_escaping(each.text)[:-1]}{{{NULL_AS_EMPTY_TRANSFORMATION}}})"
+            )
         elif constant is None or last.operator != "=":
             return text
         else:
@@ -137,7 +147,10 @@ def _assigned_statement(scope: TranslationScope, text: str) -> str:
 
 
 def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
-    """Emit code that stores the rows of `answer` where an SQL function's last argument says."""
+    """Emit code that copies an SQL result into the output variables named by the script's call.
+
+    The generated policy holds the result in its variable `answer`.
+    """
     targets = [each.text for each in split_format_string(outputs) if isinstance(each, Variable)]
     if call.name == "sql_xquery":
         stack = avp_stack(scope, parse_variable(f"$xavp({outputs})"), ANY)
@@ -160,17 +173,19 @@ def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
     emit_conditional_assignments(scope, PythonExpression("answer.rows"), others)
 
 
-def emit_push_column(scope: TranslationScope, avp: str, at: int, keeps_empty: bool = False) -> None:
-    """Emit code that adds a column of `answer` to an AVP, with the first row on top."""
+def emit_push_column(
+    scope: TranslationScope, avp: str, column_index: int, keeps_empty: bool = False
+) -> None:
+    """Emit code that pushes one column of an SQL result onto an AVP, with the first row on top."""
     named = parse_variable(avp)
     if "$" in script_variable_name(named):
         scope.emit_side_effects(scope.report_unsupported(avp, "the name is computed at run time"))
         return
-    values = f'if_null(each, "<null>") for each in column(answer, {at})'
+    values = f'if_null(each, "<null>") for each in column(answer, {column_index})'
     if is_kamailio(scope):
         test = "is not None" if keeps_empty else 'not in (None, "")'
-        values = f"each for each in column(answer, {at}) if each {test}"
-    scope.emit_line(f"{avp_stack(scope, named, MIXED)}[:0] = [{values}]")
+        values = f"each for each in column(answer, {column_index}) if each {test}"
+    scope.emit_line(f"{avp_stack(scope, named, STR_OR_INT)}[:0] = [{values}]")
 
 
 def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str]]:
@@ -184,16 +199,18 @@ def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str
 
     def bind(found: re.Match[str]) -> str:
         before = masked[: found.start()].rstrip()
-        if not _is_value(before, masked[found.end() :], is_quoted=not found[3]):
+        if not _can_bind_parameter(before, masked[found.end() :], is_quoted=not found[3]):
             raise UnsafeStatementError(
                 "a variable or string is part of the SQL syntax, not a value"
             )
         if found[3]:
             code = _unquoted_value(scope, variables[found[3][1:-1]])
         else:
-            inner = re.sub(r"''|\\(.)", _unescape, found[1] or found[2] or "", flags=re.S)
+            inner = re.sub(r"''|\\(.)", _resolve_sql_escape, found[1] or found[2] or "", flags=re.S)
             inner = inner.replace("$", "$$")
-            inner = _VARIABLE.sub(lambda at: _quoted_variable(scope, variables[at[1]]), inner)
+            inner = _VARIABLE_PLACEHOLDER.sub(
+                lambda at: _quoted_variable(scope, variables[at[1]]), inner
+            )
             code = translate_text(scope, inner).text
         column = re.search(r"([A-Za-z]\w*)\W*(?:\b(?i:like)\s*|[=<>]\s*)$", before)
         name = column[1].lower() if column else "value"
@@ -206,51 +223,69 @@ def _bind_values(scope: TranslationScope, text: str) -> tuple[str, dict[str, str
         values[name] = code
         return f":{name}"
 
-    return re.sub(r"\s+", " ", _VALUE.sub(bind, masked)).strip(" ;"), values
+    return re.sub(r"\s+", " ", _SQL_VALUE_PATTERN.sub(bind, masked)).strip(" ;"), values
 
 
-def _is_value(before: str, after: str, is_quoted: bool) -> bool:
+def _can_bind_parameter(before: str, after: str, is_quoted: bool) -> bool:
     """Return True if a bound parameter can stand between two parts of a statement."""
     if re.match("[\\w.'\x01]", after):
         return False
-    if re.search(rf"(?i)(?:{_OPERATOR}|\bbetween \S+ and)$", before):
+    if re.search(rf"(?i)(?:{_SQL_OPERATOR_REGEX}|\bbetween \S+ and)$", before):
         return True
     is_list = (
         re.search(r"(?i)\b(?:in|values|where|and|or) ?\($", before) and after.strip()[:1] == ")"
     )
     is_argument = before[-1] in ",(" and before.count("(") > before.count(")") and not is_list
-    is_operand = is_quoted or re.match(rf"(?i)\s*(?:{_OPERATOR})", after)
-    return bool(is_argument or (is_operand and re.search(rf"(?i)(?:{_KEYWORD})$", before)))
+    is_operand = is_quoted or re.match(rf"(?i)\s*(?:{_SQL_OPERATOR_REGEX})", after)
+    return bool(
+        is_argument or (is_operand and re.search(rf"(?i)(?:{_SQL_KEYWORD_REGEX})$", before))
+    )
 
 
-def _unescape(found: re.Match[str]) -> str:
-    return _SQL_ESCAPES.get(found[1], found[1]) if found[1] else "'"
+def _resolve_sql_escape(match: re.Match[str]) -> str:
+    return _SQL_ESCAPES.get(match[1], match[1]) if match[1] else "'"
 
 
-def _delimited(variable: str) -> str:
+def _strip_sql_escaping(variable: str) -> str:
     """Return a variable as `$(name)`, without the escaping that a bound value does not need."""
-    return _ESCAPING.sub(")", variable) if variable[1] == "(" else f"$({variable[1:]})"
+    return (
+        _SQL_ESCAPE_TRANSFORMATION.sub(")", variable)
+        if variable[1] == "("
+        else f"$({variable[1:]})"
+    )
 
 
 def _quoted_variable(scope: TranslationScope, variable: str) -> str:
     """Return a variable inside quotes, undoing any escaping that an assignment may have done."""
-    plain = _delimited(variable)
+    plain = _strip_sql_escaping(variable)
     is_own = parse_variable(variable).base in SCRIPT_VARIABLE_CLASSES
-    is_undone = is_own and not _ESCAPING.search(variable) and _stores_escaped(scope.script_text)
+    is_undone = (
+        is_own
+        and not _SQL_ESCAPE_TRANSFORMATION.search(variable)
+        and _assigns_sql_escaped_value(scope.script_text)
+    )
     if is_undone:
-        return re.sub(rf"(\{{{JOINED}\}})?\)$", r"{s.unescape.common}\1)", plain, count=1)
+        return re.sub(
+            rf"(\{{{NULL_AS_EMPTY_TRANSFORMATION}\}})?\)$",
+            r"{s.unescape.common}\1)",
+            plain,
+            count=1,
+        )
     return plain
 
 
 @cache
-def _stores_escaped(script: str) -> bool:
+def _assigns_sql_escaped_value(script: str) -> bool:
     """Return True if a script assigns a value that it has escaped for SQL."""
     return bool(re.search(r"(?m)(?:^|[;{])\s*\$[^=;\"]*=[^;]*\{s\.escape\.common\}", script))
 
 
 def _unquoted_value(scope: TranslationScope, variable: str) -> str:
     """Return the code for a variable outside quotes: a number, unless `{sql.val}` quotes it."""
-    code, last = translate_variable(scope, _delimited(variable)), variable.rpartition("{")[2]
+    code, last = (
+        translate_variable(scope, _strip_sql_escaping(variable)),
+        variable.rpartition("{")[2],
+    )
     if last.startswith("sql.val"):
         default = {"sql.val.str})": '""', "sql.val.int})": "0"}.get(last)
         return f"if_null({code.text}, {default})" if default else code.text
@@ -279,7 +314,9 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
     module = "group" if is_group else "auth_db" if len(call.arguments) > 1 else "uri_db"
     table = (scope.modparam("group.table") or "grp") if is_group else second or "subscriber"
     if not scope.can_await or not re.fullmatch(r"\w+", table) or len(call.arguments) > 2:
-        return scope.report_unsupported(format_expression(call), "use request.sql_query()", CALLS)
+        return scope.report_unsupported(
+            format_expression(call), "use request.sql_query()", SEVERITY_ROUTING
+        )
     uri = {"from": "$fu", "to": "$tu", "request-uri": "$ru", "": "$ru"}.get(which.lower(), which)
     if which.lower() == "credentials":
         user, domain = (translate_variable(scope, each).text for each in ("$au", "$ar"))
@@ -304,7 +341,10 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
 def _emit_http_request(
     scope: TranslationScope, call: Call, body: str, content_type: str, timeout: str
 ) -> None:
-    """Emit a GET, or a POST if `body` is not empty; its result is `answer`."""
+    """Emit an HTTP GET, or a POST if `body` is not empty.
+
+    The generated policy stores the response in its variable `answer`.
+    """
     url = as_str(translate_argument(scope, call.arguments[0])).text
     timeout = str(min(number_of(timeout) or MAX_LOOKUP_SECONDS, MAX_LOOKUP_SECONDS))  # 0: no limit
     if not body:
@@ -325,7 +365,7 @@ def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpr
     content_type = re.fullmatch(r"(?i)(?:content-type:\s*([^\r\n]+?))?\s*", headers)
     if not content_type or not scope.can_await or (body and call.name == "http_client_get"):
         why = "a policy cannot send custom HTTP headers, nor wait in this route"
-        return scope.report_unsupported(format_expression(call), why, CALLS)
+        return scope.report_unsupported(format_expression(call), why, SEVERITY_ROUTING)
     timeout = scope.modparam("http_client.connection_timeout") or "4"
     _emit_http_request(scope, call, body, content_type[1], timeout)
     text = 'decode(answer.body if answer.status < 500 else b"")'
@@ -345,9 +385,13 @@ def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpressio
         given if call.name == "rest_post" else ["", "", *given[:3]]
     )
     if not result:
-        return scope.report_unsupported(format_expression(call), "it has no result variable", CALLS)
+        return scope.report_unsupported(
+            format_expression(call), "it has no result variable", SEVERITY_ROUTING
+        )
     if not scope.can_await or (call.name == "rest_post" and not body):
-        return scope.report_unsupported(format_expression(call), "use request.http_post()", CALLS)
+        return scope.report_unsupported(
+            format_expression(call), "use request.http_post()", SEVERITY_ROUTING
+        )
     timeout = scope.modparam("rest_client.curl_timeout") or "20"
     _emit_http_request(scope, call, body, content_type, timeout)
     if status:

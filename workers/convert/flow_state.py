@@ -26,47 +26,56 @@ METHODS: Final = split_words(
 )
 # Each method has two kinds of request, initial and in-dialog, with a bit for each.
 _METHOD_MASKS: Final = {method: 3 << 2 * at for at, method in enumerate(METHODS)}
-IN_DIALOG: Final = sum(2 << 2 * at for at in range(len(METHODS)))
+IN_DIALOG_MASK: Final = sum(2 << 2 * at for at in range(len(METHODS)))
 
 # Facts that may hold on a path through the script. An armed route is a fact too, by its key, such
 # as "failure_route[X]".
-UNHANDLED: Final = "no final response has been sent, and the request has not been relayed"
-RELAYED: Final = "the request has been relayed"
-AWAITED: Final = "the policy has waited for the result of a relay"
-REJECTED: Final = "authorize() has responded, but the script has not yet done so"
-REPLY_HEADERS: Final = "append_to_reply() has added headers"
-NEXT_HOP: Final = "there is a next hop, a contact or an option for the relay"
-NEW_TARGET: Final = "the Request-URI or the next hop has changed since the last relay"
-BRANCHES: Final = "there is more than one target"
-GATEWAY: Final = "a gateway is selected"
-GATEWAY_IN_URI: Final = "the original has put the selected gateway into the Request-URI"
-DYNAMIC_ROUTING: Final = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
-SOCKET: Final = "the send socket is set"
-FIXED_CONTACT: Final = "the original has put the source address into the Contact"
+FACT_UNHANDLED: Final = "no final response has been sent, and the request has not been relayed"
+FACT_RELAYED: Final = "the request has been relayed"
+FACT_RELAY_AWAITED: Final = "the policy has waited for the result of a relay"
+FACT_AUTH_REJECTED: Final = "authorize() has responded, but the script has not yet done so"
+FACT_REPLY_HEADERS_ADDED: Final = "append_to_reply() has added headers"
+FACT_NEXT_HOP_SET: Final = "there is a next hop, a contact or an option for the relay"
+FACT_TARGET_CHANGED: Final = "the Request-URI or the next hop has changed since the last relay"
+FACT_MULTIPLE_BRANCHES: Final = "there is more than one target"
+FACT_GATEWAY_SELECTED: Final = "a gateway is selected"
+FACT_GATEWAY_IN_URI: Final = "the original has put the selected gateway into the Request-URI"
+FACT_DYNAMIC_ROUTING: Final = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
+FACT_SEND_SOCKET_SET: Final = "the send socket is set"
+FACT_CONTACT_FIXED: Final = "the original has put the source address into the Contact"
 Facts = frozenset[str]
 
 
 class FlowState:
-    """The facts that may hold at one point of the script, for each kind of request that gets there.
+    """Flow analysis result: what may have happened to a request by one point of the script.
 
-    It is immutable. An empty state is false, and means that the point is unreachable.
+    It holds facts, such as "the request has been relayed", for each kind of request (SIP method,
+    initial or in-dialog) that can reach the point. It is immutable. An empty state is false, and
+    means that the point is unreachable.
     """
 
-    __slots__ = ("groups", "kinds")
+    __slots__ = ("request_kinds_by_facts", "request_kinds_mask")
 
     def __init__(self, groups: Iterable[tuple[Facts, int]] = ()) -> None:
-        self.groups: dict[Facts, int] = {}  # the kinds of request, as a bit mask, by their facts
-        self.kinds = 0
+        self.request_kinds_by_facts: dict[
+            Facts, int
+        ] = {}  # the kinds of request, as a bit mask, by their facts
+        self.request_kinds_mask = 0
         for facts, kinds in groups:
             if kinds:
-                self.groups[facts] = self.groups.get(facts, 0) | kinds
-                self.kinds |= kinds
+                self.request_kinds_by_facts[facts] = (
+                    self.request_kinds_by_facts.get(facts, 0) | kinds
+                )
+                self.request_kinds_mask |= kinds
 
     def __bool__(self) -> bool:
-        return bool(self.kinds)
+        return bool(self.request_kinds_mask)
 
     def __eq__(self, other: object) -> bool:
-        return isinstance(other, FlowState) and self.groups == other.groups
+        return (
+            isinstance(other, FlowState)
+            and self.request_kinds_by_facts == other.request_kinds_by_facts
+        )
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -76,56 +85,79 @@ class FlowState:
             return self or other
         both = [
             (facts | more, kinds & others)
-            for facts, kinds in self.groups.items()
-            for more, others in other.groups.items()
+            for facts, kinds in self.request_kinds_by_facts.items()
+            for more, others in other.request_kinds_by_facts.items()
             if kinds & others
         ]
-        apart = self.only(~other.kinds).groups.items(), other.only(~self.kinds).groups.items()
+        apart = (
+            self.restricted_to(~other.request_kinds_mask).request_kinds_by_facts.items(),
+            other.restricted_to(~self.request_kinds_mask).request_kinds_by_facts.items(),
+        )
         return FlowState(chain(both, *apart))
 
-    def only(self, mask: int) -> FlowState:
-        """Return this state for the kinds of request in a bit mask."""
-        return FlowState((facts, kinds & mask) for facts, kinds in self.groups.items())
+    def restricted_to(self, mask: int) -> FlowState:
+        """Return a copy restricted to the kinds of request (method, initial or in-dialog) in
+        `mask`.
+        """
+        return FlowState(
+            (facts, kinds & mask) for facts, kinds in self.request_kinds_by_facts.items()
+        )
 
-    def changed(self, added: Iterable[str] = (), removed: Iterable[str] = ()) -> FlowState:
-        """Return a state in which `added` may hold and `removed` no longer does."""
+    def with_facts(self, added: Iterable[str] = (), removed: Iterable[str] = ()) -> FlowState:
+        """Return a copy of this state with the facts `added` included and `removed` left out."""
         new, old = frozenset(added), frozenset(removed)
-        return FlowState((facts - old | new, kinds) for facts, kinds in self.groups.items())
+        return FlowState(
+            (facts - old | new, kinds) for facts, kinds in self.request_kinds_by_facts.items()
+        )
 
-    def may(self, fact: str) -> int:
-        """Return the kinds of request for which a fact may hold; 0 if there is none."""
-        return sum(kinds for facts, kinds in self.groups.items() if fact in facts)
+    def kinds_with_fact(self, fact: str) -> int:
+        """Return the bit mask of the request kinds for which `fact` may be true here; 0 if none."""
+        return sum(kinds for facts, kinds in self.request_kinds_by_facts.items() if fact in facts)
 
-    def facts_like(self, prefix: str) -> list[str]:
+    def facts_with_prefix(self, prefix: str) -> list[str]:
         """Return the facts that may hold and start with `prefix`, such as "failure_route["."""
-        return sorted({each for facts in self.groups for each in facts if each.startswith(prefix)})
+        return sorted(
+            {
+                each
+                for facts in self.request_kinds_by_facts
+                for each in facts
+                if each.startswith(prefix)
+            }
+        )
 
     @property
     def methods(self) -> set[str]:
         """The request methods that can reach this point."""
-        return {method for method, mask in _METHOD_MASKS.items() if mask & self.kinds}
+        return {method for method, mask in _METHOD_MASKS.items() if mask & self.request_kinds_mask}
 
     @property
     def in_dialog(self) -> bool | None:
         """True if only in-dialog requests get here, False if only initial ones do, else None."""
-        is_in_dialog, is_initial = bool(self.kinds & IN_DIALOG), bool(self.kinds & ~IN_DIALOG)
+        is_in_dialog, is_initial = (
+            bool(self.request_kinds_mask & IN_DIALOG_MASK),
+            bool(self.request_kinds_mask & ~IN_DIALOG_MASK),
+        )
         return None if is_in_dialog == is_initial else is_in_dialog
 
     @property
-    def has_new_call(self) -> bool:
+    def has_initial_invite(self) -> bool:
         """True if an initial INVITE can reach this point."""
-        return bool(self.kinds & _METHOD_MASKS["INVITE"] & ~IN_DIALOG)
+        return bool(self.request_kinds_mask & _METHOD_MASKS["INVITE"] & ~IN_DIALOG_MASK)
 
 
 UNREACHABLE: Final = FlowState()
-INITIAL_STATE: Final = FlowState([(frozenset({UNHANDLED}), sum(_METHOD_MASKS.values()))])
+INITIAL_STATE: Final = FlowState([(frozenset({FACT_UNHANDLED}), sum(_METHOD_MASKS.values()))])
 
 
 def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -> set[str] | None:
     """Return the methods that a condition tests for, or None if it is not a plain method test."""
     if isinstance(value, Call) and value.name == "is_method" and value.arguments:
         words = _constant_text(value.arguments[0], defined).upper().split("|")
-        return {each.strip() for each in words} if all(map(_WORD.fullmatch, words)) else None
+        return (
+            {each.strip() for each in words}
+            if all(map(_METHOD_NAME_PATTERN.fullmatch, words))
+            else None
+        )
     if not isinstance(value, BinaryOperation) or value.operator not in ("==", "=~"):
         return None
     if not isinstance(value.left, Literal | Variable) or value.left.text not in ("method", "$rm"):
@@ -143,7 +175,7 @@ def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -
     return {each for each in (*known, *unknown) if re.search(text, each)}
 
 
-_WORD: Final = re.compile(r" *[A-Z]+ *")
+_METHOD_NAME_PATTERN: Final = re.compile(r" *[A-Z]+ *")
 
 
 def _constant_text(value: Expression, defined: Mapping[str, str]) -> str:
@@ -151,35 +183,37 @@ def _constant_text(value: Expression, defined: Mapping[str, str]) -> str:
 
 
 def narrow_state_by_condition(
-    path: FlowState, test: Expression, holds: bool, defined: Mapping[str, str]
+    path: FlowState, test: Expression, test_result: bool, defined: Mapping[str, str]
 ) -> FlowState:
     """Return what is known about the request inside one branch of an `if` statement.
 
     The result keeps only the kinds of request for which the condition `test` can have the truth
-    value `holds`.
+    value `test_result`.
     """
     asked = methods_tested_by_condition(test, defined)
     if asked is not None:
         mask = sum(_METHOD_MASKS.get(each, 0) for each in asked)
         is_uncommon = bool(asked - {*METHODS, "ACK", "CANCEL"})
-        return path.only(mask | _METHOD_MASKS["other"] * is_uncommon if holds else ~mask)
+        return path.restricted_to(
+            mask | _METHOD_MASKS["other"] * is_uncommon if test_result else ~mask
+        )
     if isinstance(test, Call) and test.name == "has_totag":
-        return path.only(IN_DIALOG if holds else ~IN_DIALOG)
+        return path.restricted_to(IN_DIALOG_MASK if test_result else ~IN_DIALOG_MASK)
     if isinstance(test, UnaryOperation) and test.operator == "!":
-        return narrow_state_by_condition(path, test.operand, not holds, defined)
+        return narrow_state_by_condition(path, test.operand, not test_result, defined)
     if isinstance(test, BinaryOperation) and test.operator == "!=":
         return narrow_state_by_condition(
-            path, BinaryOperation("==", test.left, test.right), not holds, defined
+            path, BinaryOperation("==", test.left, test.right), not test_result, defined
         )
     if isinstance(test, BinaryOperation) and test.operator in ("&&", "||"):
-        if holds == (test.operator == "&&"):
+        if test_result == (test.operator == "&&"):
             return narrow_state_by_condition(
-                narrow_state_by_condition(path, test.left, holds, defined),
+                narrow_state_by_condition(path, test.left, test_result, defined),
                 test.right,
-                holds,
+                test_result,
                 defined,
             )
-        one = narrow_state_by_condition(path, test.left, holds, defined)
-        left = narrow_state_by_condition(path, test.left, not holds, defined)
-        return one.merged_with(narrow_state_by_condition(left, test.right, holds, defined))
+        one = narrow_state_by_condition(path, test.left, test_result, defined)
+        left = narrow_state_by_condition(path, test.left, not test_result, defined)
+        return one.merged_with(narrow_state_by_condition(left, test.right, test_result, defined))
     return path

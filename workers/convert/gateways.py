@@ -14,9 +14,9 @@ from workers.convert.arguments import (
 )
 from workers.convert.code import (
     BOOL,
-    COMPARED,
-    CONDITIONAL,
+    COMPARISON_PRECEDENCE,
     INT,
+    TERNARY_PRECEDENCE,
     TRUE,
     PythonExpression,
     as_int,
@@ -25,39 +25,50 @@ from workers.convert.code import (
     str_literal,
 )
 from workers.convert.flow_state import (
-    DYNAMIC_ROUTING,
-    GATEWAY,
-    GATEWAY_IN_URI,
-    NEW_TARGET,
-    NEXT_HOP,
+    FACT_DYNAMIC_ROUTING,
+    FACT_GATEWAY_IN_URI,
+    FACT_GATEWAY_SELECTED,
+    FACT_NEXT_HOP_SET,
+    FACT_TARGET_CHANGED,
 )
 from workers.convert.grammar import Call, format_expression
-from workers.convert.mappings import CALLS, SAFETY
+from workers.convert.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
 from workers.convert.scope import (
-    BY_PRIORITY,
-    BY_WEIGHT,
+    DISPATCH_BY_PRIORITY,
+    DISPATCH_BY_WEIGHT,
     DISPATCHER_FROM_FILE,
-    FAILURE,
-    REQUEST,
+    FAILURE_CONTEXT,
+    REQUEST_CONTEXT,
     TranslationScope,
 )
 from workers.convert.variables import translate_format_string
 
 # What the hashing algorithms of dispatcher hash.
-_HASH_KEYS: Final = {"0": "$ci", "1": "$fu", "2": "$tu", "3": "$ru", "5": "$au"}
-_ORDERS: Final = {"8": BY_PRIORITY, "9": BY_WEIGHT, "11": BY_WEIGHT}
+_HASH_KEY_BY_ALGORITHM: Final = {"0": "$ci", "1": "$fu", "2": "$tu", "3": "$ru", "5": "$au"}
+_ORDER_BY_ALGORITHM: Final = {
+    "8": DISPATCH_BY_PRIORITY,
+    "9": DISPATCH_BY_WEIGHT,
+    "11": DISPATCH_BY_WEIGHT,
+}
 _ALGORITHM: Final = re.compile(r"""ds_select_(?:dst|domain)\s*\([^,]+,\s*["']?([^"',)\s]+)""")
-_MODULES: Final = {"ds": "dispatcher", "lb": "load_balancer", "is": "drouting", "dr": "drouting"}
+_MODULE_BY_FUNCTION_PREFIX: Final = {
+    "ds": "dispatcher",
+    "lb": "load_balancer",
+    "is": "drouting",
+    "dr": "drouting",
+}
 
 
-def _select(scope: TranslationScope, call: Call, given: str, *facts: str) -> PythonExpression:
-    if scope.function.context not in (REQUEST, FAILURE):
+def _build_gateway_selection(
+    scope: TranslationScope, call: Call, arguments_code: str, *facts: str
+) -> PythonExpression:
+    if scope.function.context not in (REQUEST_CONTEXT, FAILURE_CONTEXT):
         return reject_call(scope, call, "gateways are selected before the relay")
-    scope.add_facts(NEXT_HOP, NEW_TARGET, GATEWAY, *facts)
-    return PythonExpression(f"select_gateways(request, {given})", BOOL)
+    scope.add_facts(FACT_NEXT_HOP_SET, FACT_TARGET_CHANGED, FACT_GATEWAY_SELECTED, *facts)
+    return PythonExpression(f"select_gateways(request, {arguments_code})", BOOL)
 
 
-def _set_name(scope: TranslationScope, module: str, group: PythonExpression) -> str:
+def _gateway_set_name(scope: TranslationScope, module: str, group: PythonExpression) -> str:
     """Return the code for the name of a module's gateway set."""
     is_listed = module == "dispatcher" and DISPATCHER_FROM_FILE in scope.constants
     return concatenate([str_literal(f"{module}{'-' if is_listed else ':'}"), group]).text
@@ -65,43 +76,55 @@ def _set_name(scope: TranslationScope, module: str, group: PythonExpression) -> 
 
 def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `ds_select_dst(1, 4)` and `ds_select_domain(1, 4)`."""
-    given = [_set_name(scope, "dispatcher", text_argument(scope, call))]
+    arguments_code = [_gateway_set_name(scope, "dispatcher", text_argument(scope, call))]
     algorithm, flags = argument_text(scope, call, 1), argument_text(scope, call, 2)
     module_flags = scope.modparam("dispatcher.flags")
     has_failover = "f" in flags.lower() or (module_flags.isdigit() and int(module_flags) & 2)
     limit = re.sub(r"\D", "", flags) or argument_text(scope, call, 4) if has_failover else "1"
     if limit:
-        given.append(f"limit={int(limit)}" if limit.isdigit() else "")
+        arguments_code.append(f"limit={int(limit)}" if limit.isdigit() else "")
     is_in_uri = call.name.endswith("domain")
-    given.append("in_uri=True" if is_in_uri else "")
-    key = scope.modparam("dispatcher.hash_pvar") if algorithm == "7" else _HASH_KEYS.get(algorithm)
+    arguments_code.append("in_uri=True" if is_in_uri else "")
+    key = (
+        scope.modparam("dispatcher.hash_pvar")
+        if algorithm == "7"
+        else _HASH_KEY_BY_ALGORITHM.get(algorithm)
+    )
     if key:
-        given.append(f"key={as_str(translate_format_string(scope, key)).text}")
-    if algorithm in _ORDERS:
-        scope.constants[_ORDERS[algorithm]] = ""
+        arguments_code.append(f"key={as_str(translate_format_string(scope, key)).text}")
+    if algorithm in _ORDER_BY_ALGORITHM:
+        scope.constants[_ORDER_BY_ALGORITHM[algorithm]] = ""
     if algorithm == "8" and len(set(_ALGORITHM.findall(scope.script_text))) > 1:
         text = "priorities now apply to all dispatcher sets, also to those with other algorithms"
-        scope.add_report_note(text, CALLS)
+        scope.add_report_note(text, SEVERITY_ROUTING)
     for name, usual in (("use_default", "0"), ("force_dst", "1")):
         if scope.modparam(f"dispatcher.{name}") not in ("", usual):
-            scope.add_report_note(f"{format_expression(call)}: {name} is not converted", CALLS)
-    return _select(scope, call, ", ".join(filter(None, given)), *[GATEWAY_IN_URI] * is_in_uri)
+            scope.add_report_note(
+                f"{format_expression(call)}: {name} is not converted", SEVERITY_ROUTING
+            )
+    return _build_gateway_selection(
+        scope, call, ", ".join(filter(None, arguments_code)), *[FACT_GATEWAY_IN_URI] * is_in_uri
+    )
 
 
 def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `lb_start(1, "pstn")`; `load_balance()` continues a selection if there is one."""
-    name = _set_name(scope, "load_balancer", text_argument(scope, call))
-    continues = call.name != "lb_start" and scope.path.may(GATEWAY)
-    code = _select(scope, call, f"{name}, resource={text_argument(scope, call, 1).text}")
+    name = _gateway_set_name(scope, "load_balancer", text_argument(scope, call))
+    continues = call.name != "lb_start" and scope.path.kinds_with_fact(FACT_GATEWAY_SELECTED)
+    code = _build_gateway_selection(
+        scope, call, f"{name}, resource={text_argument(scope, call, 1).text}"
+    )
     text = f'next_gateway(request) if "gateways" in request.values else {code.text}'
-    return PythonExpression(text, BOOL, CONDITIONAL) if continues else code
+    return PythonExpression(text, BOOL, TERNARY_PRECEDENCE) if continues else code
 
 
 def _convert_do_routing(scope: TranslationScope, call: Call) -> PythonExpression:
     group = ""
     if argument_text(scope, call):
         group = f"group={as_int(translate_argument(scope, call.arguments[0])).text}"
-    return _select(scope, call, f"request.routes({group})", GATEWAY_IN_URI, DYNAMIC_ROUTING)
+    return _build_gateway_selection(
+        scope, call, f"request.routes({group})", FACT_GATEWAY_IN_URI, FACT_DYNAMIC_ROUTING
+    )
 
 
 def _convert_load_gws(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -118,36 +141,45 @@ def _convert_next_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `ds_next_dst()` and similar."""
     is_in_uri, is_by_rules = call.name == "ds_next_domain", call.name.endswith("gw")
     scope.add_facts(
-        NEXT_HOP,
-        NEW_TARGET,
-        GATEWAY,
-        *[GATEWAY_IN_URI, DYNAMIC_ROUTING][: is_in_uri + 2 * is_by_rules],
+        FACT_NEXT_HOP_SET,
+        FACT_TARGET_CHANGED,
+        FACT_GATEWAY_SELECTED,
+        *[FACT_GATEWAY_IN_URI, FACT_DYNAMIC_ROUTING][: is_in_uri + 2 * is_by_rules],
     )
     return PythonExpression(f"next_gateway(request{', in_uri=True' * is_in_uri})", BOOL)
 
 
 def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `ds_is_from_list(1)`, `ds_is_in_list("$si", "$sp", 1)` and `is_from_gw()`."""
-    module, given = _MODULES[call.name[:2]], [argument_text(scope, call, at) for at in range(3)]
+    module, arguments_code = (
+        _MODULE_BY_FUNCTION_PREFIX[call.name[:2]],
+        [argument_text(scope, call, at) for at in range(3)],
+    )
     if call.name == "ds_is_from_list":
-        host, port, group = "$si", "0" if given[1] in ("1", "3") else "$sp", given[0]
+        host, port, group = (
+            "$si",
+            "0" if arguments_code[1] in ("1", "3") else "$sp",
+            arguments_code[0],
+        )
     elif module == "drouting":
-        host, port, group = "$si", "0" if "n" in given else "$sp", ""
+        host, port, group = "$si", "0" if "n" in arguments_code else "$sp", ""
     else:
-        host, port, group = given
+        host, port, group = arguments_code
     arguments = [
         as_str(translate_format_string(scope, host)).text,
         as_int(translate_format_string(scope, port or "0")).text,
     ]
     if group not in ("", "-1"):
-        arguments.append(_set_name(scope, module, translate_format_string(scope, group)))
+        arguments.append(_gateway_set_name(scope, module, translate_format_string(scope, group)))
     elif module == "dispatcher" and DISPATCHER_FROM_FILE in scope.constants:
         if re.search(r"\b(?:load_balancer|drouting|lcr)\.so", scope.script_text):
-            return reject_call(scope, call, "name each set in request.find_gateway()", SAFETY)
+            return reject_call(
+                scope, call, "name each set in request.find_gateway()", SEVERITY_SECURITY
+            )
     else:
         arguments.append('"dr_gateways"' if module == "drouting" else f'"{module}"')
     text = f"request.find_gateway({', '.join(arguments)}) is not None"
-    return PythonExpression(text, BOOL, COMPARED)
+    return PythonExpression(text, BOOL, COMPARISON_PRECEDENCE)
 
 
 HANDLERS: Final[dict[str, Handler]] = {

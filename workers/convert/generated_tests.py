@@ -13,7 +13,7 @@ from workers.convert.code import quote_python_string
 from workers.convert.layout import wrap_statement
 
 PASSWORD: Final = "secret"
-PHONE: Final = "192.0.2.2:5060"
+PHONE_ADDRESS: Final = "192.0.2.2:5060"
 
 
 class SampleRequest(NamedTuple):
@@ -103,7 +103,7 @@ def generate_policy_tests(folder: Path, domain: str, policy: str) -> str:
     if gateways:
         options += f", gateways={gateways!r}".replace("'", '"')
         given["gateways"] = gateways
-    phone, contact = f"sip:bob@{domain}", f"sip:bob@{PHONE}"
+    phone, contact = f"sip:bob@{domain}", f"sip:bob@{PHONE_ADDRESS}"
     tests = []
     for case in _sample_requests(domain):
         with redirect_stderr(StringIO()):  # hide the errors logged for unconverted statements

@@ -12,7 +12,7 @@ from workers.convert.tokens import (
     ADDRESS,
     END,
     NUMBER,
-    SIGN,
+    PUNCTUATION,
     TEXT,
     VARIABLE,
     WORD,
@@ -29,11 +29,13 @@ ROUTE_KEYWORDS: Final = frozenset(
     )
 )
 # The binary operators of each server, from the lowest precedence to the highest.
-_KAMAILIO_LEVELS: Final = (
+_KAMAILIO_PRECEDENCE: Final = (
     "|| or, && and, |, &, ^, << >>, == != =~ !~ eq ne ieq ine, < > <= >=, + -, * / % mod"
 )
-_OPENSIPS_LEVELS: Final = "|| or && and, == != =~ !~ < > <= >= eq ne, | & ^ << >>, + - * / % mod"
-_ASSIGNS: Final = ("=", ":=", "+=", "-=", "|=", "&=", "*=", "/=")
+_OPENSIPS_PRECEDENCE: Final = (
+    "|| or && and, == != =~ !~ < > <= >= eq ne, | & ^ << >>, + - * / % mod"
+)
+_ASSIGNMENT_OPERATORS: Final = ("=", ":=", "+=", "-=", "|=", "&=", "*=", "/=")
 _PROTOCOLS: Final = frozenset(split_words("udp tcp tls ws wss sctp hep_udp hep_tcp hep bin any"))
 
 
@@ -78,7 +80,7 @@ class BinaryOperation:
 
 
 Expression = Literal | Variable | Call | UnaryOperation | BinaryOperation
-OMITTED: Final = Literal(TEXT, '""')  # an argument that is left out, as in `f(, x)`
+OMITTED_ARGUMENT: Final = Literal(TEXT, '""')  # an argument that is left out, as in `f(, x)`
 
 
 @dataclass(slots=True)
@@ -120,7 +122,7 @@ class IfStatement(Statement):
 
     test: Expression
     then: list[Statement]
-    other: list[Statement]
+    else_body: list[Statement]
 
 
 @dataclass(slots=True)
@@ -158,30 +160,32 @@ class ScriptParser:
     def __init__(self, source: TokenizedSource, is_kamailio: bool) -> None:
         self.tokens = source.tokens
         self.is_kamailio = is_kamailio
-        levels = (_KAMAILIO_LEVELS if is_kamailio else _OPENSIPS_LEVELS).split(",")
-        self.levels = {sign: n for n, signs in enumerate(levels) for sign in signs.split()}
-        self.at = 0
+        levels = (_KAMAILIO_PRECEDENCE if is_kamailio else _OPENSIPS_PRECEDENCE).split(",")
+        self.operator_precedence = {
+            sign: n for n, signs in enumerate(levels) for sign in signs.split()
+        }
+        self.token_index = 0
         self.comments = [each for each in source.comments if each.is_on_own_line]
         self.trailing_comments = {
             each.first_line: each for each in source.comments if not each.is_on_own_line
         }
-        self._next = 0
+        self._next_comment_index = 0
 
     # -- tokens -------------------------------------------------------------------------------
 
     @property
     def current_token(self) -> Token:
         """The current token, not yet consumed."""
-        return self.tokens[self.at]
+        return self.tokens[self.token_index]
 
-    def peek(self, places: int = 1) -> Token:
-        """Return the token `places` positions after the current one."""
-        return self.tokens[min(self.at + places, len(self.tokens) - 1)]
+    def peek(self, offset: int = 1) -> Token:
+        """Return the token `offset` positions after the current one."""
+        return self.tokens[min(self.token_index + offset, len(self.tokens) - 1)]
 
     def current_token_is(self, *texts: str) -> bool:
         """Return True if the current token is one of these operators or words."""
-        token = self.tokens[self.at]
-        return token.text in texts and token.kind in (SIGN, WORD)
+        token = self.tokens[self.token_index]
+        return token.text in texts and token.kind in (PUNCTUATION, WORD)
 
     def consume_token(self, text: str = "") -> Token:
         """Consume and return the current token, which must equal `text` if that is given."""
@@ -191,27 +195,35 @@ class ScriptParser:
             raise ScriptSyntaxError(token.first_line, f"{what!r} found where {text!r} was expected")
         if token.kind == END:
             raise ScriptSyntaxError(token.first_line, "unexpected end of file inside a block")
-        self.at += 1
+        self.token_index += 1
         return token
 
-    def consume_comments_before(self, row: int) -> list[str]:
-        """Consume and return the whole-line comments before line `row`."""
+    def consume_comments_before(self, line_index: int) -> list[str]:
+        """Consume and return the whole-line comments before line `line_index`."""
         found: list[ScriptComment] = []
-        while self._next < len(self.comments) and self.comments[self._next].first_line < row:
-            found.append(self.comments[self._next])
-            self._next += 1
+        while (
+            self._next_comment_index < len(self.comments)
+            and self.comments[self._next_comment_index].first_line < line_index
+        ):
+            found.append(self.comments[self._next_comment_index])
+            self._next_comment_index += 1
         return [each.text for each in found]
 
-    def _comments_above(self, row: int) -> list[str]:
-        """Consume the comments before line `row`; return those directly above it."""
+    def _comments_above(self, line_index: int) -> list[str]:
+        """Consume the comments before line `line_index`; return those directly above it."""
         found: list[ScriptComment] = []
-        while self._next < len(self.comments) and self.comments[self._next].first_line < row:
-            comment = self.comments[self._next]
+        while (
+            self._next_comment_index < len(self.comments)
+            and self.comments[self._next_comment_index].first_line < line_index
+        ):
+            comment = self.comments[self._next_comment_index]
             if found and comment.first_line > found[-1].last_line + 1:
                 found = []
             found.append(comment)
-            self._next += 1
-        return [each.text for each in found] if found and found[-1].last_line >= row - 2 else []
+            self._next_comment_index += 1
+        return (
+            [each.text for each in found] if found and found[-1].last_line >= line_index - 2 else []
+        )
 
     # -- blocks -------------------------------------------------------------------------------
 
@@ -221,7 +233,7 @@ class ScriptParser:
         A syntax error is not raised. It is stored in the block's `syntax_error`, and parsing
         continues after the block.
         """
-        start = self.at
+        start = self.token_index
         head = self.consume_token()
         comments = self._comments_above(head.first_line)
         name = ""
@@ -233,24 +245,24 @@ class ScriptParser:
         # route[0] is SER's name for the main route
         name = "" if head.text == "route" and name == "0" else name
         kind = {"request_route": "route", "reply_route": "onreply_route"}.get(head.text, head.text)
-        opened = self.at
+        opened = self.token_index
         try:
             body = self._parse_body()
             failure = None
         except ScriptSyntaxError as error:
             body, failure = [], error
             self._skip_block(opened)
-        last = self.tokens[max(self.at - 1, start)].last_line
+        last = self.tokens[max(self.token_index - 1, start)].last_line
         self.consume_comments_before(last)
         return RouteBlock(kind, name, head.first_line, last, body, comments, failure)
 
-    def _skip_block(self, opened: int) -> None:
+    def _skip_block(self, start_index: int) -> None:
         """Skip an unparsable block, up to its closing brace or the start of the next block."""
-        depth, self.at = 0, opened
+        depth, self.token_index = 0, start_index
         while self.current_token.kind != END:
             token = self.current_token
-            depth += (token.text == "{") - (token.text == "}") if token.kind == SIGN else 0
-            self.at += 1
+            depth += (token.text == "{") - (token.text == "}") if token.kind == PUNCTUATION else 0
+            self.token_index += 1
             if depth <= 0:
                 return
             if (
@@ -284,10 +296,10 @@ class ScriptParser:
             return self._parse_body()
         token = self.current_token
         comments = self.consume_comments_before(token.first_line)
-        if token.kind == WORD and token.text in _STATEMENTS:
-            made = _STATEMENTS[token.text](self)
-        elif token.kind in (WORD, VARIABLE) or (token.kind == SIGN and token.text == "("):
-            made = self._simple_statement()
+        if token.kind == WORD and token.text in _STATEMENT_PARSERS:
+            made = _STATEMENT_PARSERS[token.text](self)
+        elif token.kind in (WORD, VARIABLE) or (token.kind == PUNCTUATION and token.text == "("):
+            made = self._parse_simple_statement()
         else:
             raise ScriptSyntaxError(
                 token.first_line, f"{token.text[:30] or 'the end'!r} cannot start a statement"
@@ -300,42 +312,43 @@ class ScriptParser:
         made.comments = comments + ([behind.text] if behind else [])
         return [made]
 
-    def _simple_statement(self) -> Statement:
+    def _parse_simple_statement(self) -> Statement:
         first = self.current_token.first_line
         left = self._parse_expression()
         made: Statement
-        if self.current_token_is(*_ASSIGNS):
+        if self.current_token_is(*_ASSIGNMENT_OPERATORS):
             sign = self.consume_token().text
             value = self._parse_expression()
-            made = AssignStatement(first, self._previous_row(), left, sign, value)
+            made = AssignStatement(first, self._previous_token_line(), left, sign, value)
         elif self.current_token_is("++", "--"):
             sign = self.consume_token().text
             made = AssignStatement(
-                first, self._previous_row(), left, sign[0] + "=", Literal(NUMBER, "1")
+                first, self._previous_token_line(), left, sign[0] + "=", Literal(NUMBER, "1")
             )
         else:
             if isinstance(left, Literal) and left.kind == WORD:  # `force_rport;`
                 left = Call(left.text, [])
-            made = ExpressionStatement(first, self._previous_row(), left)
+            made = ExpressionStatement(first, self._previous_token_line(), left)
         self._end_statement()
         return made
 
-    def _previous_row(self) -> int:
-        return self.tokens[self.at - 1].last_line
+    def _previous_token_line(self) -> int:
+        return self.tokens[self.token_index - 1].last_line
 
     def _end_statement(self) -> None:
         """Consume a statement's semicolon, which is optional before a brace or a line end."""
         if self.current_token_is(";"):
             self.consume_token()
         elif (
-            not self.current_token_is("}") and self.current_token.first_line == self._previous_row()
+            not self.current_token_is("}")
+            and self.current_token.first_line == self._previous_token_line()
         ):
             raise ScriptSyntaxError(
                 self.current_token.first_line,
                 f"unexpected {self.current_token.text[:30]!r} after a statement",
             )
 
-    def _if(self) -> Statement:
+    def _parse_if(self) -> Statement:
         first = self.consume_token().first_line
         test = self._parse_expression()
         then = self._parse_statement()
@@ -343,14 +356,14 @@ class ScriptParser:
         if self.current_token_is("else"):
             self.consume_token()
             other = self._parse_statement()
-        return IfStatement(first, self._previous_row(), test, then, other)
+        return IfStatement(first, self._previous_token_line(), test, then, other)
 
-    def _while(self) -> Statement:
+    def _parse_while(self) -> Statement:
         first = self.consume_token().first_line
         test = self._parse_expression()
-        return WhileStatement(first, self._previous_row(), test, self._parse_statement())
+        return WhileStatement(first, self._previous_token_line(), test, self._parse_statement())
 
-    def _for(self) -> Statement:
+    def _parse_for(self) -> Statement:
         """Parse an OpenSIPS `for ($var(x) in ...)` loop, which the converter does not support.
 
         It is represented as a `while` loop whose condition calls an unknown function "for", so that
@@ -364,10 +377,10 @@ class ScriptParser:
         self.consume_token()
         body = self._parse_statement()
         return WhileStatement(
-            first, self._previous_row(), Call("for", [Literal(TEXT, " ".join(words))]), body
+            first, self._previous_token_line(), Call("for", [Literal(TEXT, " ".join(words))]), body
         )
 
-    def _switch(self) -> Statement:
+    def _parse_switch(self) -> Statement:
         first = self.consume_token().first_line
         value = self._parse_expression()
         self.consume_token("{")
@@ -375,7 +388,9 @@ class ScriptParser:
         while not self.current_token_is("}"):
             labels: list[Expression | None] = []
             while self.current_token_is("case", "default"):
-                labels.append(self._label(value) if self.consume_token().text == "case" else None)
+                labels.append(
+                    self._parse_case_label(value) if self.consume_token().text == "case" else None
+                )
                 self.consume_token(":")
             if labels:
                 cases.append((labels, []))
@@ -386,9 +401,9 @@ class ScriptParser:
                     self.current_token.first_line, "a switch must begin with a case"
                 )
         self.consume_token("}")
-        return SwitchStatement(first, self._previous_row(), value, cases)
+        return SwitchStatement(first, self._previous_token_line(), value, cases)
 
-    def _label(self, value: Expression) -> Expression:
+    def _parse_case_label(self, value: Expression) -> Expression:
         """Parse a case label; Kamailio's `case /"^0":` becomes a regular expression test."""
         is_pattern = self.current_token_is("/")
         if is_pattern and self.peek().kind == TEXT:
@@ -396,17 +411,17 @@ class ScriptParser:
         label = self._parse_expression()
         return BinaryOperation("=~", value, label) if is_pattern else label
 
-    def _jump(self) -> Statement:
+    def _parse_jump(self) -> Statement:
         token = self.consume_token()
         value = None
         if self.current_token_is("(") and self.peek().text == ")":
-            self.at += 2
+            self.token_index += 2
         elif (
             not self.current_token_is(";", "}")
             and self.current_token.first_line == token.first_line
         ):
             value = self._parse_expression()
-        made = JumpStatement(token.first_line, self._previous_row(), token.text, value)
+        made = JumpStatement(token.first_line, self._previous_token_line(), token.text, value)
         self._end_statement()
         return made
 
@@ -414,34 +429,34 @@ class ScriptParser:
 
     def _parse_expression(self, level: int = 0) -> Expression:
         """Parse an expression whose operators have at least precedence `level`."""
-        left = self._unary()
-        while (found := self.levels.get(self.current_token.text, -1)) >= level:
+        left = self._parse_unary()
+        while (found := self.operator_precedence.get(self.current_token.text, -1)) >= level:
             sign = self.consume_token().text
             right = self._parse_expression(found + 1)
             left = BinaryOperation(_OPERATOR_ALIASES.get(sign, sign), left, right)
         return left
 
-    def _unary(self) -> Expression:
+    def _parse_unary(self) -> Expression:
         if self.current_token_is("!", "not"):
             self.consume_token()
             # Kamailio reads `!$a == $b` as `(!$a) == $b`, but `!method == "X"` as OpenSIPS does.
             is_keyword = self.current_token.kind == WORD and self.peek().text != "("
             if self.is_kamailio and not is_keyword:
-                return UnaryOperation("!", self._unary())
-            return UnaryOperation("!", self._parse_expression(self.levels["=="]))
+                return UnaryOperation("!", self._parse_unary())
+            return UnaryOperation("!", self._parse_expression(self.operator_precedence["=="]))
         if self.current_token_is("-", "~", "+", "defined"):
-            return UnaryOperation(self.consume_token().text, self._unary())
+            return UnaryOperation(self.consume_token().text, self._parse_unary())
         if self.current_token_is("["):  # OpenSIPS' brackets for arithmetic
             self.consume_token()
             inside = self._parse_expression()
             self.consume_token("]")
             return inside
         if not self.current_token_is("("):
-            return self._primary()
+            return self._parse_primary()
         if self.peek().text in ("int", "str") and self.peek(2).text == ")":
             cast = f"({self.peek().text})"
-            self.at += 3
-            return UnaryOperation(cast, self._unary())
+            self.token_index += 3
+            return UnaryOperation(cast, self._parse_unary())
         self.consume_token()
         inside = self._parse_expression()
         if self.current_token_is("="):  # `if ($x = y)` is rare and usually a typo
@@ -449,7 +464,7 @@ class ScriptParser:
         self.consume_token(")")
         return inside
 
-    def _primary(self) -> Expression:
+    def _parse_primary(self) -> Expression:
         token = self.consume_token()
         if token.kind == TEXT:
             text = token.text
@@ -462,13 +477,13 @@ class ScriptParser:
             return Literal(token.kind, token.text)
         if token.kind == WORD:
             if self.current_token_is("("):
-                return Call(token.text, self._arguments())
+                return Call(token.text, self._parse_arguments())
             if (
                 token.text in _PROTOCOLS
                 and self.current_token_is(":")
                 and self.peek().kind in (ADDRESS, WORD)
             ):
-                return Literal(TEXT, f'"{token.text}:{self._socket()}"')
+                return Literal(TEXT, f'"{token.text}:{self._parse_socket_address()}"')
             return Literal(WORD, token.text)
         if token.text == "/":  # a bare regular expression
             parts = []
@@ -480,7 +495,7 @@ class ScriptParser:
             token.first_line, f"unexpected {token.text[:30] or 'the end'!r} in an expression"
         )
 
-    def _socket(self) -> str:
+    def _parse_socket_address(self) -> str:
         self.consume_token()
         text = self.consume_token().text
         if self.current_token_is(":"):
@@ -488,13 +503,13 @@ class ScriptParser:
             text += ":" + self.consume_token().text
         return text
 
-    def _arguments(self) -> list[Expression]:
+    def _parse_arguments(self) -> list[Expression]:
         self.consume_token("(")
-        found: list[Expression] = [OMITTED] if self.current_token_is(",") else []
+        found: list[Expression] = [OMITTED_ARGUMENT] if self.current_token_is(",") else []
         while not self.current_token_is(")"):
             if self.current_token_is(","):
                 if self.peek().text in (",", ")"):  # omitted argument
-                    found.append(OMITTED)
+                    found.append(OMITTED_ARGUMENT)
                 self.consume_token()
                 continue
             found.append(self._parse_expression())
@@ -505,19 +520,21 @@ class ScriptParser:
             if loose and isinstance(found[-1], Literal):
                 found[-1] = Literal(TEXT, f'"{found[-1].text}{"".join(loose)}"')
             elif loose:
-                raise ScriptSyntaxError(self._previous_row(), f"unexpected {loose[0][:30]!r}")
+                raise ScriptSyntaxError(
+                    self._previous_token_line(), f"unexpected {loose[0][:30]!r}"
+                )
         self.consume_token(")")
         return found
 
 
-_TOP: Final = frozenset({"loadmodule", "modparam"})
+_TOP_LEVEL_KEYWORDS: Final = frozenset({"loadmodule", "modparam"})
 _OPERATOR_ALIASES: Final = {"or": "||", "and": "&&", "mod": "%"}
-_STATEMENTS: Final = {
-    "if": ScriptParser._if,
-    "while": ScriptParser._while,
-    "for": ScriptParser._for,
-    "switch": ScriptParser._switch,
-    **dict.fromkeys(("exit", "return", "drop", "break"), ScriptParser._jump),
+_STATEMENT_PARSERS: Final = {
+    "if": ScriptParser._parse_if,
+    "while": ScriptParser._parse_while,
+    "for": ScriptParser._parse_for,
+    "switch": ScriptParser._parse_switch,
+    **dict.fromkeys(("exit", "return", "drop", "break"), ScriptParser._parse_jump),
 }
 
 
@@ -570,9 +587,9 @@ class ParsedScript:
         self.blocks: list[RouteBlock] = []
         self.settings: list[GlobalSetting] = []
         self.unparsed_lines: list[tuple[int, int]] = []
-        self._read()
+        self._parse_top_level()
 
-    def _read(self) -> None:
+    def _parse_top_level(self) -> None:
         parser = self.parser
         while parser.current_token.kind != END:
             token = parser.current_token
@@ -588,7 +605,7 @@ class ParsedScript:
                 continue
             parser.consume_comments_before(token.first_line)
             if token.kind in (WORD, NUMBER) and parser.peek().text in ("(", "="):
-                self._setting()
+                self._parse_setting()
             elif token.text.startswith("loadmodule") or token.text in ("loadpath", "mpath"):
                 parser.consume_token()
                 value = (
@@ -602,26 +619,28 @@ class ParsedScript:
                     )
                 )
             else:
-                parser.at += 1
+                parser.token_index += 1
                 if token.text != ";":
-                    self._rest_of_line(token)
+                    self._skip_unparsed_line(token)
 
-    def _setting(self) -> None:
+    def _parse_setting(self) -> None:
         """Parse a setting: `name = value` up to the end of the line, or `name(a, b, c)`."""
         parser, token = self.parser, self.parser.consume_token()
         opened = parser.current_token
-        parser.at += 1
+        parser.token_index += 1
         values: list[Token] = []
         depth, last = 1, opened
         while parser.current_token.kind != END:
             now = parser.current_token
-            if now.first_line > last.last_line and (now.text in _TOP or now.text in ROUTE_KEYWORDS):
+            if now.first_line > last.last_line and (
+                now.text in _TOP_LEVEL_KEYWORDS or now.text in ROUTE_KEYWORDS
+            ):
                 break  # a closing parenthesis is missing
             if opened.text == "(":
-                depth += (now.text == "(") - (now.text == ")") if now.kind == SIGN else 0
+                depth += (now.text == "(") - (now.text == ")") if now.kind == PUNCTUATION else 0
                 if depth == 0:
                     last = now
-                    parser.at += 1
+                    parser.token_index += 1
                     break
             elif now.text == ";" or (
                 now.first_line > last.last_line and (values or parser.peek().text == "=")
@@ -629,17 +648,17 @@ class ParsedScript:
                 break
             values.append(now)
             last = now
-            parser.at += 1
+            parser.token_index += 1
         while parser.current_token_is(";"):
-            parser.at += 1
+            parser.token_index += 1
         text = self.source.text
         if opened.text == "(":
-            parts = _split(values)
+            parts = _split_arguments(values)
         else:
             parts = [text[values[0].start_offset : last.end_offset]] if values else [""]
         self.settings.append(GlobalSetting(token.text, parts, token.first_line, last.last_line))
 
-    def _rest_of_line(self, token: Token) -> None:
+    def _skip_unparsed_line(self, token: Token) -> None:
         """Skip the rest of an unrecognized line and record it in `unparsed_lines`."""
         last = token
         while (
@@ -647,15 +666,15 @@ class ParsedScript:
             and self.parser.current_token.first_line == token.first_line
         ):
             last = self.parser.current_token
-            self.parser.at += 1
+            self.parser.token_index += 1
         self.unparsed_lines.append((token.first_line, last.last_line))
 
 
-def _split(tokens: list[Token]) -> list[str]:
+def _split_arguments(tokens: list[Token]) -> list[str]:
     """Split argument tokens at commas, concatenating adjacent strings."""
     parts: list[str] = [""]
     for token in tokens:
-        if token.kind == SIGN and token.text == ",":
+        if token.kind == PUNCTUATION and token.text == ",":
             parts.append("")
         elif token.kind == TEXT:
             parts[-1] += token.text[1:-1].replace('\\"', '"')

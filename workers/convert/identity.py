@@ -14,12 +14,12 @@ from workers.convert.arguments import (
 )
 from workers.convert.assignments import emit_conditional_assignments, emit_lookup_with_outputs
 from workers.convert.code import (
-    AND,
-    ATOM,
+    AND_PRECEDENCE,
+    ATOM_PRECEDENCE,
     BOOL,
-    COMPARED,
+    COMPARISON_PRECEDENCE,
     INT,
-    OR,
+    OR_PRECEDENCE,
     STR,
     TRUE,
     PythonExpression,
@@ -27,24 +27,29 @@ from workers.convert.code import (
     as_str,
     quote_python_string,
 )
-from workers.convert.flow_state import REJECTED, UNHANDLED
+from workers.convert.flow_state import FACT_AUTH_REJECTED, FACT_UNHANDLED
 from workers.convert.grammar import Call, IfStatement, format_expression
 from workers.convert.idioms import find_unconverted_actions, is_called_conditionally
-from workers.convert.mappings import CALLS, COMFORT, SAFETY
+from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, SEVERITY_SECURITY
 from workers.convert.passwords import password_argument
-from workers.convert.scope import KAMAILIO, REPLY, REQUEST, TranslationScope
+from workers.convert.scope import IS_KAMAILIO_KEY, REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
 from workers.convert.variables import translate_variable
 
-AUTHENTICATED: Final = PythonExpression("user is not None", BOOL, COMPARED)
+AUTHENTICATED: Final = PythonExpression("user is not None", BOOL, COMPARISON_PRECEDENCE)
 MAX_BAN_SECONDS: Final = 86_400  # the limit of [flood] remove_latency
 _ALIAS_FOR_ANY_PORT: Final = re.compile(r"(?m)^[ \t]*alias\s*=(?!.*:\d)|register_myself")
-_IN_REPLY: Final = "test reply.source for the source of a response"
+_REPLY_SOURCE_HINT: Final = "test reply.source for the source of a response"
 
 
 def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate `auth_check()`, `www_authorize()` and similar, for which authorize() responds."""
-    if scope.function.context != REQUEST:
-        return reject_call(scope, call, "only the request route can authenticate", SAFETY)
+    """Translate `auth_check()`, `www_authorize()` and similar into a call of `authorize()`.
+
+    Unlike the original functions, `authorize()` sends the challenge or rejection itself.
+    """
+    if scope.function.context != REQUEST_CONTEXT:
+        return reject_call(
+            scope, call, "only the request route can authenticate", SEVERITY_SECURITY
+        )
     given = _challenge_arguments(scope, call)
     checks_at = {"auth_check": 2, "pv_auth_check": 3}.get(call.name)
     if checks_at is None or argument_text(scope, call, checks_at) != "1":
@@ -68,30 +73,30 @@ def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
 
 def report_rejected_request(scope: TranslationScope) -> None:
     """Report a script that goes on after a failed authentication, without having challenged."""
-    if scope.path.may(REJECTED):
+    if scope.path.kinds_with_fact(FACT_AUTH_REJECTED):
         text = "the original continues after a failed authentication; authorize() has rejected it"
-        scope.add_report_note(text, SAFETY)
-        scope.add_facts(removed=[REJECTED])
+        scope.add_report_note(text, SEVERITY_SECURITY)
+        scope.add_facts(removed=[FACT_AUTH_REJECTED])
 
 
 def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.path.may(UNHANDLED):
+    if scope.path.kinds_with_fact(FACT_UNHANDLED):
         scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
-    scope.add_facts(removed=[UNHANDLED, REJECTED])
+    scope.add_facts(removed=[FACT_UNHANDLED, FACT_AUTH_REJECTED])
     return scope.skip("authorize() has sent the challenge")
 
 
 def _convert_has_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
-    realm = text_argument(scope, call).as_operand(COMPARED + 1)
-    return PythonExpression(f'credential(request, "realm") == {realm}', BOOL, COMPARED)
+    realm = text_argument(scope, call).as_operand(COMPARISON_PRECEDENCE + 1)
+    return PythonExpression(f'credential(request, "realm") == {realm}', BOOL, COMPARISON_PRECEDENCE)
 
 
 def _convert_check_identity(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `db_check_to()`: the authenticated user must be the one in To or From."""
     user = as_str(translate_variable(scope, "$tU" if call.name.endswith("to") else "$fU"))
     verified = 'request.values.get("user")'
-    text = f"{verified} and {verified}.name.lower() == {user.as_operand(ATOM)}.lower()"
-    return PythonExpression(text, BOOL, AND)
+    text = f"{verified} and {verified}.name.lower() == {user.as_operand(ATOM_PRECEDENCE)}.lower()"
+    return PythonExpression(text, BOOL, AND_PRECEDENCE)
 
 
 def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -109,21 +114,23 @@ def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
         "$tu": "request.received.to_uri",
     }
     uri = uris.get({"uri": "$ru", "from_uri": "$fu", "to_uri": "$tu"}.get(text, text))
-    if uri and scope.function.context != REPLY:
+    if uri and scope.function.context != REPLY_CONTEXT:
         test = "request.is_for_us" if uri == "request.uri" else f"request.is_local({uri})"
         if not _ALIAS_FOR_ANY_PORT.search(scope.script_text):
             return PythonExpression(test, BOOL)
-        return PythonExpression(f"{test} or request.is_local_domain({uri}.host)", BOOL, OR)
+        return PythonExpression(
+            f"{test} or request.is_local_domain({uri}.host)", BOOL, OR_PRECEDENCE
+        )
     return PythonExpression(f"is_myself(request, {text_argument(scope, call).text})", BOOL)
 
 
 def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `check_source_address()`, `allow_source_address()` and similar."""
-    if scope.function.context == REPLY:
-        return reject_call(scope, call, _IN_REPLY, SAFETY)
+    if scope.function.context == REPLY_CONTEXT:
+        return reject_call(scope, call, _REPLY_SOURCE_HINT, SEVERITY_SECURITY)
     text = argument_text(scope, call).removeprefix("default:") or "1"
     if not re.fullmatch(r"\d+|\$.*", text):
-        return reject_call(scope, call, "sipherd has one table of addresses", SAFETY)
+        return reject_call(scope, call, "sipherd has one table of addresses", SEVERITY_SECURITY)
     given = text if text.isdigit() else as_int(translate_argument(scope, call.arguments[0])).text
     output = scope.modparam("permissions.peer_tag_avp")
     if call.name.startswith("check_"):  # OpenSIPS' functions have an output and a pattern
@@ -136,14 +143,14 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
     if output:
         tag = PythonExpression("found.context_info", STR)
         return emit_lookup_with_outputs(scope, code, {output: tag})
-    return PythonExpression(f"{code} is not None", BOOL, COMPARED)
+    return PythonExpression(f"{code} is not None", BOOL, COMPARISON_PRECEDENCE)
 
 
 def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `get_source_group($var(x))`, or Kamailio's function that returns the group."""
-    if scope.function.context == REPLY:
-        return reject_call(scope, call, _IN_REPLY, SAFETY)
-    is_listed = PythonExpression("request.source_group is not None", BOOL, COMPARED)
+    if scope.function.context == REPLY_CONTEXT:
+        return reject_call(scope, call, _REPLY_SOURCE_HINT, SEVERITY_SECURITY)
+    is_listed = PythonExpression("request.source_group is not None", BOOL, COMPARISON_PRECEDENCE)
     if call.name == "get_source_group":
         group = PythonExpression("request.source_group", INT)
         emit_conditional_assignments(scope, is_listed, {argument_text(scope, call): group})
@@ -158,26 +165,26 @@ def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpressio
     statement, actions = scope.statement, []
     if isinstance(statement, IfStatement):
         is_negated = "!pike_check_req" in format_expression(statement.test)
-        actions = [*find_unconverted_actions(statement.then if is_negated else statement.other)]
+        actions = [*find_unconverted_actions(statement.then if is_negated else statement.else_body)]
     bans = {action: _ban_seconds(scope, action) for _, action in actions}
     for action, seconds in bans.items():
         if seconds:
             scope.constants["[flood] remove_latency"] = str(seconds)
         else:
-            scope.add_report_note(f"{action} does not run for a flooding source", CALLS)
+            scope.add_report_note(f"{action} does not run for a flooding source", SEVERITY_ROUTING)
     if not any(bans.values()):
         text = "sipherd drops a flooding source's requests for 120 s: see [flood] remove_latency"
-        scope.add_report_note(text, COMFORT)
+        scope.add_report_note(text, SEVERITY_MINOR)
     if _may_exempt_sources(scope):
         text = "[flood] counts every source: list those that skip this check in [flood] trusted"
-        scope.add_report_note(text, CALLS)
+        scope.add_report_note(text, SEVERITY_ROUTING)
     return scope.skip("[flood] drops the traffic of a flooding address before the policy runs")
 
 
 def _may_exempt_sources(scope: TranslationScope) -> bool:
     """Return True if a condition, an earlier `return` or a calling route may skip the statement."""
     tests = [format_expression(each) for each in scope.enclosing_tests]
-    if scope.returning or any(each != "src_ip != myself" for each in tests):
+    if scope.state_at_returns or any(each != "src_ip != myself" for each in tests):
         return True
     return is_called_conditionally(scope.function.name.partition("[")[2][:-1], scope.blocks)
 
@@ -193,7 +200,9 @@ def _ban_seconds(scope: TranslationScope, action: str) -> int:
 def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `rl_check(name, limit, algorithm)` and `pl_check(name, algorithm, limit)`."""
     limit_at, algorithm_at = (2, 1) if call.name == "pl_check" else (1, 2)
-    if len(call.arguments) <= limit_at or (call.name == "rl_check" and KAMAILIO in scope.constants):
+    if len(call.arguments) <= limit_at or (
+        call.name == "rl_check" and IS_KAMAILIO_KEY in scope.constants
+    ):
         return reject_call(scope, call, "pass the pipe's limit to request.rate_limit()")
     given = [
         text_argument(scope, call).text,
@@ -204,7 +213,7 @@ def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression
     return PythonExpression(f"request.rate_limit({', '.join(given)})", BOOL)
 
 
-def _convert_count(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_update_stat(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `update_stat("name", "+1")`; any other form has been reported."""
     name, by = (
         re.sub(r"\W", "_", argument_text(scope, call)),
@@ -225,5 +234,5 @@ HANDLERS: Final[dict[str, Handler]] = {
     "source_group": _convert_source_group,
     "flood_check": _convert_flood_check,
     "rate_limit": _convert_rate_limit,
-    "count": _convert_count,
+    "count": _convert_update_stat,
 }

@@ -1,4 +1,7 @@
-"""Finds the actions in those parts of a script that do not become code."""
+"""Finds actions that would be lost in the parts of a script that are not converted to code.
+
+An example is the handling of ACK and CANCEL, which sipherd's core does itself.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from workers.convert.scope import LOG_FUNCTIONS
 
 # The modes of the functions that only test something, or whose work the core does for the messages
 # that it handles itself.
-_ROUTINE: Final = frozenset(
+_NO_ACTION_MODES: Final = frozenset(
     split_words(
         "done bool is_method has_totag loose_route is_direction route_type is_first_hop"
         " check_transaction is_local is_next_hop_set nat_test has_body max_forwards flag t_is_set"
@@ -32,7 +35,7 @@ _ROUTINE: Final = frozenset(
     )
 )
 _ACK_OR_CANCEL: Final = {"ACK", "CANCEL"}
-_ROUTINE_TARGET: Final = re.compile(r"\$\(?(?:(?:var|x?avp)\(|du\b|fs\b)")
+_NO_ACTION_VARIABLE_PATTERN: Final = re.compile(r"\$\(?(?:(?:var|x?avp)\(|du\b|fs\b)")
 
 
 def is_authentication(value: Expression) -> bool:
@@ -65,12 +68,12 @@ def find_unconverted_actions(
     while waiting:
         each = waiting.pop()
         if routes and isinstance(each, IfStatement) and _tested_methods(each.test):
-            waiting += (each.then if names_ack_or_cancel(each.test) else each.other)[::-1]
+            waiting += (each.then if names_ack_or_cancel(each.test) else each.else_body)[::-1]
             continue
         for name in ("other", "then", "body"):
             waiting += getattr(each, name, [])[::-1]
         waiting += [inner for _, body in getattr(each, "cases", ()) for inner in body][::-1]
-        if isinstance(each, AssignStatement) and not _ROUTINE_TARGET.match(
+        if isinstance(each, AssignStatement) and not _NO_ACTION_VARIABLE_PATTERN.match(
             format_expression(each.target)
         ):
             yield (
@@ -85,7 +88,7 @@ def find_unconverted_actions(
             if call.name == "route" and routes and ("route", name) in routes:
                 waiting += [] if name in seen else routes["route", name].body[::-1]
                 seen.add(name)
-            elif not _is_routine(call, name):
+            elif not _is_call_safe_to_omit(call, name):
                 yield each.first_line, format_expression(call)
 
 
@@ -101,11 +104,11 @@ def is_called_conditionally(name: str, routes: Mapping[tuple[str, str], RouteBlo
     return name not in reached
 
 
-def _is_routine(call: Call, first_argument: str) -> bool:
+def _is_call_safe_to_omit(call: Call, first_argument: str) -> bool:
     row = FUNCTION_MAP.get(call.name)
     if row is None:
         return call.name in (*LOG_FUNCTIONS, "is_present_hf", "is_avp_set", "pv_isset")
     is_limited = row.conversion_mode == "done" and row.arguments[:1] not in ((), ("*",), ("...",))
     if is_limited and first_argument:
         return bool(re.fullmatch(row.arguments[0], first_argument))
-    return row.conversion_mode in _ROUTINE
+    return row.conversion_mode in _NO_ACTION_MODES

@@ -19,7 +19,7 @@ from workers.convert.code import (
     split_outside_brackets,
 )
 
-COLUMNS: Final = 100
+MAX_LINE_LENGTH: Final = 100
 MAX_CONDITION_LENGTH: Final = 84
 _COMMENTED_OUT_CODE: Final = re.compile(
     r"[;{}]\s*$|^\w*(?:param|module)\b|^\$|^(?:if|else|exit|route|xlog)\b ?\("
@@ -47,7 +47,7 @@ class IfNode(CodeNode):
 
     test: PythonExpression
     then: list[CodeNode]
-    other: list[CodeNode]
+    else_body: list[CodeNode]
 
 
 @dataclass(slots=True)
@@ -75,7 +75,9 @@ def walk_nodes(nodes: Nodes) -> Iterator[CodeNode]:
     while waiting:
         yield (node := waiting.pop())
         if isinstance(node, IfNode | LoopNode):
-            waiting += reversed(node.body if isinstance(node, LoopNode) else node.then + node.other)
+            waiting += reversed(
+                node.body if isinstance(node, LoopNode) else node.then + node.else_body
+            )
 
 
 def always_ends_in_jump(nodes: Nodes) -> bool:
@@ -84,7 +86,7 @@ def always_ends_in_jump(nodes: Nodes) -> bool:
         return False
     last = nodes[-1]
     if isinstance(last, IfNode):
-        return always_ends_in_jump(last.then) and always_ends_in_jump(last.other)
+        return always_ends_in_jump(last.then) and always_ends_in_jump(last.else_body)
     return isinstance(last, JumpNode)
 
 
@@ -119,72 +121,74 @@ class PythonFunctionWriter:
     def write_body(self, nodes: Nodes, depth: int, is_tail: bool = False) -> None:
         """Write a block of nodes; a bare `return` at the end of the function is omitted."""
         for at, node in enumerate(nodes):
-            self._comments(node.comments, depth)
+            self._write_comments(node.comments, depth)
             is_last = is_tail and at == len(nodes) - 1
             if isinstance(node, LineNode):
-                self._line(node.text, depth, node.trailing_comment)
+                self._write_line(node.text, depth, node.trailing_comment)
             elif isinstance(node, JumpNode):
-                self._leave(node, depth, is_last)
+                self._write_jump(node, depth, is_last)
             elif isinstance(node, IfNode):
-                self._fork(node, depth, is_last)
+                self._write_if(node, depth, is_last)
             elif isinstance(node, LoopNode):
-                self._line(f"while {node.test.text}:", depth)
-                self._block(node.body, depth + 1, False)
+                self._write_line(f"while {node.test.text}:", depth)
+                self._write_block(node.body, depth + 1, False)
 
-    def _leave(self, node: JumpNode, depth: int, is_last: bool) -> None:
+    def _write_jump(self, node: JumpNode, depth: int, is_last: bool) -> None:
         value = (
             node.value if node.kind == "return" and node.value else self.return_values[node.kind]
         )
         if node.kind in ("break", "continue"):
-            self._line(node.kind, depth)
+            self._write_line(node.kind, depth)
         elif value or not is_last:
-            self._line(f"return {value}".rstrip(), depth)
+            self._write_line(f"return {value}".rstrip(), depth)
 
-    def _block(self, nodes: Nodes, depth: int, is_tail: bool) -> None:
+    def _write_block(self, nodes: Nodes, depth: int, is_tail: bool) -> None:
         before = len(self.out)
         self.write_body(nodes, depth, is_tail)
         if not any(line.strip() and line.lstrip()[0] != "#" for line in self.out[before:]):
-            self._line("return" if nodes and isinstance(nodes[-1], JumpNode) else "pass", depth)
+            self._write_line(
+                "return" if nodes and isinstance(nodes[-1], JumpNode) else "pass", depth
+            )
 
-    def _fork(self, node: IfNode, depth: int, is_last: bool, word: str = "if") -> None:
-        self._test(f"{word} ", node.test, depth)
-        self._block(node.then, depth + 1, is_last)
-        if not node.other:
+    def _write_if(self, node: IfNode, depth: int, is_last: bool, keyword: str = "if") -> None:
+        self._write_condition(f"{keyword} ", node.test, depth)
+        self._write_block(node.then, depth + 1, is_last)
+        if not node.else_body:
             return
-        only = node.other[0]
-        if len(node.other) == 1 and isinstance(only, IfNode):
-            self._comments(only.comments, depth)
-            self._fork(only, depth, is_last, "elif")
+        only = node.else_body[0]
+        if len(node.else_body) == 1 and isinstance(only, IfNode):
+            self._write_comments(only.comments, depth)
+            self._write_if(only, depth, is_last, "elif")
             return
-        self._line("else:", depth)
-        self._block(node.other, depth + 1, is_last)
+        self._write_line("else:", depth)
+        self._write_block(node.else_body, depth + 1, is_last)
 
-    def _test(self, word: str, test: PythonExpression, depth: int) -> None:
+    def _write_condition(self, keyword: str, test: PythonExpression, depth: int) -> None:
         lead = "    " * depth
-        line = f"{lead}{word}{test.text}:"
+        line = f"{lead}{keyword}{test.text}:"
         parts = split_outside_brackets(test.text, (" and ", " or "))
         lines = wrap_statement(test.text, depth) if len(parts) == 1 else []
-        if len(line) <= COLUMNS or len(lines) == 1:
+        if len(line) <= MAX_LINE_LENGTH or len(lines) == 1:
             self.out.append(line)
         elif lines:
-            self.out += [lead + word + lines[0].strip(), *lines[1:-1], f"{lines[-1]}:"]
+            self.out += [lead + keyword + lines[0].strip(), *lines[1:-1], f"{lines[-1]}:"]
         else:
-            self.out.append(f"{lead}{word}(")
+            self.out.append(f"{lead}{keyword}(")
             for part in parts:
                 self.out += wrap_statement(part.strip(), depth + 1)
             self.out.append(f"{lead}):")
 
-    def _comments(self, comments: list[str], depth: int) -> None:
+    def _write_comments(self, comments: list[str], depth: int) -> None:
         lines, lead = clean_comments(comments), "    " * depth + "# "
-        if any(len(lead + line) > COLUMNS for line in lines):
-            lines = textwrap.wrap(" ".join(lines), COLUMNS - len(lead))
+        if any(len(lead + line) > MAX_LINE_LENGTH for line in lines):
+            lines = textwrap.wrap(" ".join(lines), MAX_LINE_LENGTH - len(lead))
         self.out += [lead + line for line in lines]
 
-    def _line(self, text: str, depth: int, note: str = "") -> None:
+    def _write_line(self, text: str, depth: int, note: str = "") -> None:
         whole = f"{'    ' * depth}{text}"
-        if note and len(whole) + len(note) + 4 <= COLUMNS:
+        if note and len(whole) + len(note) + 4 <= MAX_LINE_LENGTH:
             whole += f"  # {note}"
-        if len(whole) <= COLUMNS:
+        if len(whole) <= MAX_LINE_LENGTH:
             self.out.append(whole)
         else:
             self.out += wrap_statement(text, depth)
@@ -193,7 +197,7 @@ class PythonFunctionWriter:
 def wrap_statement(text: str, depth: int) -> list[str]:
     """Wrap a long statement into several lines at its outermost parentheses."""
     lead = "    " * depth
-    if len(lead + text) <= COLUMNS:
+    if len(lead + text) <= MAX_LINE_LENGTH:
         return [lead + text]
     opened = re.match(r"""(?:[^"'(]|"[^"]*")*?\(""", text)
     if (
@@ -208,20 +212,20 @@ def wrap_statement(text: str, depth: int) -> list[str]:
         chain = [part.strip() for part in split_outside_brackets(inside, (" and ", " or "))]
         if len(chain) > 1:
             return [lead + opened[0], *(f"{lead}    {each}" for each in chain), lead + ")"]
-        if len(lead) + len(inside) + 4 > COLUMNS:
-            halves = _split_long_literal(inside, COLUMNS - len(lead) - 6)
+        if len(lead) + len(inside) + 4 > MAX_LINE_LENGTH:
+            halves = _split_long_literal(inside, MAX_LINE_LENGTH - len(lead) - 6)
             return [lead + opened[0], *[f"{lead}    {each}" for each in halves], lead + ")"]
-    made = [lead + opened[0]]
+    nodes = [lead + opened[0]]
     for part in parts:
-        made += wrap_statement(part, depth + 1)
-        made[-1] += "," if len(parts) > 1 else ""
-    return [*made, lead + ")"]
+        nodes += wrap_statement(part, depth + 1)
+        nodes[-1] += "," if len(parts) > 1 else ""
+    return [*nodes, lead + ")"]
 
 
-def find_closing_bracket(text: str, at: int) -> int:
-    """Return the index of the bracket that closes the one at `at`, or -1."""
+def find_closing_bracket(text: str, open_index: int) -> int:
+    """Return the index of the bracket that closes the one at `open_index`, or -1."""
     depth, quote = 0, ""
-    for i in range(at, len(text)):
+    for i in range(open_index, len(text)):
         char = text[i]
         if quote:
             quote = "" if char == quote and text[i - 1] != "\\" else quote
@@ -256,13 +260,13 @@ def drop_trailing_returns(nodes: Nodes, exits: bool) -> Nodes:
         last = nodes[-1]
         if not isinstance(last, IfNode):
             break
-        inside = [*last.then, *last.other]
+        inside = [*last.then, *last.else_body]
         if not all(isinstance(each, JumpNode) and not each.value for each in inside):
             break
         if not exits and "exit" in collect_jump_kinds(inside):
             break
         nodes.pop()
-        if _CALL.fullmatch(last.test.text):
+        if _ROUTE_CALL_PATTERN.fullmatch(last.test.text):
             nodes.append(LineNode(last.test.text, comments=last.comments))
             break
         if not is_side_effect_free(last.test):
@@ -271,37 +275,42 @@ def drop_trailing_returns(nodes: Nodes, exits: bool) -> Nodes:
     return nodes
 
 
-def _merge_nested_ifs(fork: IfNode) -> IfNode:
+def _merge_nested_ifs(if_node: IfNode) -> IfNode:
     """Merge `if a: if b:` into `if a and b:` if the result fits on one line."""
-    inner = fork.then[0]
-    if len(fork.then) > 1 or fork.other or not isinstance(inner, IfNode) or inner.other:
-        return fork
-    test = logical_and(fork.test, inner.test)
+    inner = if_node.then[0]
+    if (
+        len(if_node.then) > 1
+        or if_node.else_body
+        or not isinstance(inner, IfNode)
+        or inner.else_body
+    ):
+        return if_node
+    test = logical_and(if_node.test, inner.test)
     if len(test.text) > MAX_CONDITION_LENGTH:
-        return fork
-    return IfNode(test, inner.then, [], comments=fork.comments + inner.comments)
+        return if_node
+    return IfNode(test, inner.then, [], comments=if_node.comments + inner.comments)
 
 
-def _invert_last_guard(made: Nodes) -> Nodes:
+def _invert_last_guard(nodes: Nodes) -> Nodes:
     """Rewrite an early return near the end of a block as a negated condition.
 
     `if done: return`, followed by `step()` and the same `return`, becomes `if not done: step()`
     followed by that `return`.
     """
-    if len(made) < 3 or not isinstance(made[-1], JumpNode) or not isinstance(made[-3], IfNode):
-        return made
-    fork, step, end = made[-3], made[-2], made[-1]
-    is_same = [(each.kind, each.value) for each in fork.then if isinstance(each, JumpNode)]
+    if len(nodes) < 3 or not isinstance(nodes[-1], JumpNode) or not isinstance(nodes[-3], IfNode):
+        return nodes
+    if_node, step, end = nodes[-3], nodes[-2], nodes[-1]
+    is_same = [(each.kind, each.value) for each in if_node.then if isinstance(each, JumpNode)]
     if (
-        len(fork.then) != 1
-        or fork.other
+        len(if_node.then) != 1
+        or if_node.else_body
         or is_same != [(end.kind, end.value)]
         or not isinstance(step, LineNode)
     ):
-        return made
+        return nodes
     return [
-        *made[:-3],
-        IfNode(negate_expression(fork.test), [step], [], comments=fork.comments),
+        *nodes[:-3],
+        IfNode(negate_expression(if_node.test), [step], [], comments=if_node.comments),
         end,
     ]
 
@@ -321,33 +330,35 @@ def simplify_nodes(nodes: Nodes) -> Nodes:
     made: Nodes = []
     for node in nodes:
         if isinstance(node, IfNode):
-            test, then, other = node.test, node.then, node.other
+            test, then, other = node.test, node.then, node.else_body
             if not then:
                 test, then, other = negate_expression(test), other, []
             after, other = (other, []) if always_ends_in_jump(then) else ([], other)
             made += [_merge_nested_ifs(IfNode(test, then, other, comments=node.comments)), *after]
         else:
-            _drop_early_end(made, node)
+            _drop_redundant_return(made, node)
             made.append(node)
         if always_ends_in_jump(made):
             break
     return _invert_last_guard(made)
 
 
-def _drop_early_end(made: Nodes, end: CodeNode) -> None:
+def _drop_redundant_return(nodes: Nodes, end: CodeNode) -> None:
     """Remove a redundant `if` around a route call that is followed by the same return anyway.
 
     `if done(request): return` followed by `return` becomes `done(request)` followed by `return`.
     """
-    last = made[-1] if made else None
-    if not isinstance(end, JumpNode) or not isinstance(last, IfNode) or last.other:
+    last = nodes[-1] if nodes else None
+    if not isinstance(end, JumpNode) or not isinstance(last, IfNode) or last.else_body:
         return
     ways = [(each.kind, each.value) if isinstance(each, JumpNode) else None for each in last.then]
-    if ways == [(end.kind, end.value)] and _CALL.fullmatch(last.test.text):
-        made[-1] = LineNode(last.test.text, comments=last.comments)
+    if ways == [(end.kind, end.value)] and _ROUTE_CALL_PATTERN.fullmatch(last.test.text):
+        nodes[-1] = LineNode(last.test.text, comments=last.comments)
 
 
-_CALL: Final = re.compile(r"\w+\(request[^()]*\)")  # a route call, which may have side effects
+_ROUTE_CALL_PATTERN: Final = re.compile(
+    r"\w+\(request[^()]*\)"
+)  # a route call, which may have side effects
 
 
 def iter_statement_texts(nodes: Nodes) -> Iterator[str]:

@@ -7,13 +7,13 @@ from typing import Final
 from workers.convert.arguments import literal_text
 from workers.convert.code import TRUE, PythonExpression, constant_value, str_literal
 from workers.convert.grammar import Call, Variable
-from workers.convert.report import CARRIED, DECIDE
+from workers.convert.report import VERDICT_CONVERTED, VERDICT_NEEDS_DECISION
 from workers.convert.scope import TranslationScope
 from workers.convert.variables import (
     is_kamailio,
-    join_printed,
+    join_format_parts,
     split_format_string,
-    translate_printed,
+    translate_format_part,
 )
 
 LEVEL_BY_FUNCTION: Final = {
@@ -29,11 +29,11 @@ _LEVEL_BY_LETTER: Final = dict.fromkeys("ABCE", "error") | {"W": "warning", "D":
 def convert_log(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `xlog([facility,] [level,] text)`, `xinfo(text)`, `log(level, text)` and so on."""
     *options, text = [literal_text(scope, each) for each in call.arguments] or [""]
-    level = _level(scope, options[-1]) if options else LEVEL_BY_FUNCTION[call.name]
+    level = _parse_log_level(scope, options[-1]) if options else LEVEL_BY_FUNCTION[call.name]
     if call.name == "xlog" and not options and not is_kamailio(scope):
         level = "info"
     parts = [text.strip()] if call.name == "log" else split_format_string(text.strip())
-    message = join_printed([_logged_value(scope, each) for each in parts])
+    message = join_format_parts([_logged_value(scope, each) for each in parts])
     option = "" if level == "info" else f', level="{level}"'
     if constant_value(message) is None:  # the log is rate-limited by its constant phrase
         option += f", text={message.text}"
@@ -42,7 +42,7 @@ def convert_log(scope: TranslationScope, call: Call) -> PythonExpression:
     return TRUE
 
 
-def _level(scope: TranslationScope, text: str) -> str:
+def _parse_log_level(scope: TranslationScope, text: str) -> str:
     """Return the log level for a name such as "L_WARN" or a number; "info" for a variable."""
     if not text.lstrip("-").isdigit():
         return _LEVEL_BY_LETTER.get(text[2:3].upper() if text[:2] == "L_" else "", "info")
@@ -54,12 +54,14 @@ def _level(scope: TranslationScope, text: str) -> str:
 
 def _logged_value(scope: TranslationScope, part: str | Variable) -> PythonExpression:
     """Translate a part of a log text. A variable that has no translation is logged by name."""
-    marks = len(scope.report.marks)
-    code = translate_printed(scope, part)
-    is_open = any(entry.verdict == DECIDE for *_, entry in scope.report.marks[marks:])
+    marks = len(scope.report.verdict_ranges)
+    code = translate_format_part(scope, part)
+    is_open = any(
+        entry.verdict == VERDICT_NEEDS_DECISION for *_, entry in scope.report.verdict_ranges[marks:]
+    )
     if not is_open or isinstance(part, str):
         return code
-    del scope.report.marks[marks:]
+    del scope.report.verdict_ranges[marks:]
     note = f"the log line shows the name {part.text}, whose value is not available"
-    scope.report.record_verdict(scope.row, scope.last_row, CARRIED, note)
+    scope.report.record_verdict(scope.row, scope.last_row, VERDICT_CONVERTED, note)
     return str_literal(part.text)

@@ -23,8 +23,18 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-SAFETY, CALLS, RECORDS, COMFORT = "safety", "calls", "records", "comfort"
-SEVERITIES: Final = (SAFETY, CALLS, RECORDS, COMFORT)  # most severe first
+SEVERITY_SECURITY, SEVERITY_ROUTING, SEVERITY_RECORDS, SEVERITY_MINOR = (
+    "safety",
+    "calls",
+    "records",
+    "comfort",
+)
+SEVERITIES: Final = (
+    SEVERITY_SECURITY,
+    SEVERITY_ROUTING,
+    SEVERITY_RECORDS,
+    SEVERITY_MINOR,
+)  # most severe first
 
 
 def split_words(text: str) -> tuple[str, ...]:
@@ -38,12 +48,12 @@ class NameMapping(NamedTuple):
     name: str
     sipherd_equivalent: str
     conversion_mode: str
-    severity: str = CALLS
+    severity: str = SEVERITY_ROUTING
     arguments: tuple[str, ...] = ()
     has_error_codes: bool = False
 
 
-FUNCTIONS: Final = r"""
+FUNCTION_TABLE_TEXT: Final = r"""
 request.method == "INVITE" | is_method
     is_method (*)
 request.in_dialog | has_totag
@@ -389,8 +399,10 @@ def _parse_table(table: str) -> dict[str, NameMapping]:
         names, _, signature = line.removesuffix(" $rc").partition(" (")
         details = tuple(signature[:-1].split(", ")) if signature else (), line.endswith(" $rc")
         for name in names.split():
-            found[name] = NameMapping(name, equivalent, mode, severity or CALLS, *details)
+            found[name] = NameMapping(
+                name, equivalent, mode, severity or SEVERITY_ROUTING, *details
+            )
     return found
 
 
-FUNCTION_MAP: Final = _parse_table(FUNCTIONS)
+FUNCTION_MAP: Final = _parse_table(FUNCTION_TABLE_TEXT)

@@ -6,11 +6,11 @@ import re
 import warnings
 
 from workers.convert.code import (
-    ATOM,
+    ATOM_PRECEDENCE,
     BOOL,
-    COMPARED,
+    COMPARISON_PRECEDENCE,
     FALSE,
-    NULLABLE,
+    NULLABLE_TYPES,
     OPTIONAL,
     STR,
     TRUE,
@@ -25,36 +25,40 @@ from workers.convert.code import (
 )
 from workers.convert.flow_state import METHODS
 from workers.convert.grammar import Expression
-from workers.convert.mappings import CALLS
-from workers.convert.scope import REPLY, TranslationScope
+from workers.convert.mappings import SEVERITY_ROUTING
+from workers.convert.scope import REPLY_CONTEXT, TranslationScope
 from workers.convert.value_runtime import python_regex
 from workers.convert.variables import is_kamailio, script_constant_value
 
 
-def build_method_test(scope: TranslationScope, asked: set[str]) -> PythonExpression:
-    """Build the simplest Python condition that tests for the SIP methods in `asked`.
+def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpression:
+    """Build the simplest Python condition that tests for the SIP methods in `methods`.
 
     Methods that cannot occur at this point of the script need not be tested.
     """
     possible = scope.path.methods
-    odd = sorted(asked - set(METHODS) - {"ACK", "CANCEL"}) if "other" in possible else []
-    named = [each for each in METHODS if each in asked & possible]
-    others = [each for each in METHODS if each in possible - asked]
+    odd = sorted(methods - set(METHODS) - {"ACK", "CANCEL"}) if "other" in possible else []
+    named = [each for each in METHODS if each in methods & possible]
+    others = [each for each in METHODS if each in possible - methods]
     if not named and not odd:
         return FALSE
     if not odd and not others:
         return TRUE
-    owner = "reply" if scope.function.context == REPLY else "request"
+    owner = "reply" if scope.function.context == REPLY_CONTEXT else "request"
     if "other" in named or (len(others) == 1 and others != ["other"] and not odd):
-        return _one_of(f"{owner}.method", others, "!=", "not in")
-    return _one_of(f"{owner}.method", [*named, *odd], "==", "in")
+        return _build_membership_test(f"{owner}.method", others, "!=", "not in")
+    return _build_membership_test(f"{owner}.method", [*named, *odd], "==", "in")
 
 
-def _one_of(name: str, values: list[str], equals: str, among: str) -> PythonExpression:
+def _build_membership_test(
+    name: str, values: list[str], equality_operator: str, membership_operator: str
+) -> PythonExpression:
     if len(values) == 1:
-        return PythonExpression(f'{name} {equals} "{values[0]}"', BOOL, COMPARED)
+        return PythonExpression(
+            f'{name} {equality_operator} "{values[0]}"', BOOL, COMPARISON_PRECEDENCE
+        )
     texts = ", ".join(f'"{each}"' for each in values)
-    return PythonExpression(f"{name} {among} ({texts})", BOOL, COMPARED)
+    return PythonExpression(f"{name} {membership_operator} ({texts})", BOOL, COMPARISON_PRECEDENCE)
 
 
 def translate_regex_match(
@@ -69,9 +73,11 @@ def translate_regex_match(
         return build_status_test(scope, left.text, source)
     if prefix := re.fullmatch(r"\^((?:[0-9#_-]|\\[+*.])+)", constant_value(pattern) or ""):
         head = quote_python_string(prefix[1].replace("\\", ""))
-        return PythonExpression(f"{as_str(left).as_operand(ATOM)}.startswith({head})", BOOL)
+        return PythonExpression(
+            f"{as_str(left).as_operand(ATOM_PRECEDENCE)}.startswith({head})", BOOL
+        )
     text = as_str(left).text
-    if not is_kamailio(scope) and left.kind in NULLABLE:  # there, null matches no pattern
+    if not is_kamailio(scope) and left.kind in NULLABLE_TYPES:  # there, null matches no pattern
         text = left.text if left.kind == OPTIONAL else f"transform({left.text}, str)"
     return PythonExpression(f"matches({text}, {pattern.text})", BOOL)
 
@@ -83,7 +89,7 @@ def translate_pattern(scope: TranslationScope, pattern: PythonExpression) -> Pyt
         return PythonExpression(f"python_regex({as_str(pattern).text})", STR)
     if re.search(r"(?<!\\)(?:\\\\)*\\d", source):
         scope.add_report_note(
-            f"{source}: \\d is the letter d, as in the original, not a digit", CALLS
+            f"{source}: \\d is the letter d, as in the original, not a digit", SEVERITY_ROUTING
         )
     return checked_pattern(scope, python_regex(source))
 
@@ -119,17 +125,23 @@ def build_status_test(scope: TranslationScope, name: str, pattern: str) -> Pytho
     made = FALSE
     if len(singles) > 1:
         runs = [run for run in runs if len(run) > 1]
-        made = PythonExpression(f"{name} in ({', '.join(map(str, singles))})", BOOL, COMPARED)
+        made = PythonExpression(
+            f"{name} in ({', '.join(map(str, singles))})", BOOL, COMPARISON_PRECEDENCE
+        )
     for run in runs:
-        made = logical_or(made, _between(name, run[0], run[-1]))
+        made = logical_or(made, _build_status_range_test(name, run[0], run[-1]))
     return made
 
 
-def _between(name: str, first: int, last: int) -> PythonExpression:
+def _build_status_range_test(name: str, first: int, last: int) -> PythonExpression:
     if first == last:
-        return PythonExpression(f"{name} == {first}", BOOL, COMPARED)
+        return PythonExpression(f"{name} == {first}", BOOL, COMPARISON_PRECEDENCE)
     if last == 699:
-        return TRUE if first == 100 else PythonExpression(f"{name} >= {first}", BOOL, COMPARED)
+        return (
+            TRUE
+            if first == 100
+            else PythonExpression(f"{name} >= {first}", BOOL, COMPARISON_PRECEDENCE)
+        )
     if first == 100:
-        return PythonExpression(f"{name} < {last + 1}", BOOL, COMPARED)
-    return PythonExpression(f"{first} <= {name} <= {last}", BOOL, COMPARED)
+        return PythonExpression(f"{name} < {last + 1}", BOOL, COMPARISON_PRECEDENCE)
+    return PythonExpression(f"{first} <= {name} <= {last}", BOOL, COMPARISON_PRECEDENCE)

@@ -14,16 +14,27 @@ from workers.convert.arguments import (
     translate_argument,
 )
 from workers.convert.code import BOOL, TRUE, PythonExpression, as_int, as_str
-from workers.convert.flow_state import BRANCHES, FIXED_CONTACT, RELAYED
+from workers.convert.flow_state import FACT_CONTACT_FIXED, FACT_MULTIPLE_BRANCHES, FACT_RELAYED
 from workers.convert.grammar import Call
-from workers.convert.mappings import CALLS, COMFORT, FUNCTION_MAP, RECORDS
+from workers.convert.mappings import (
+    FUNCTION_MAP,
+    SEVERITY_MINOR,
+    SEVERITY_RECORDS,
+    SEVERITY_ROUTING,
+)
 from workers.convert.policy_runtime import rtpengine_options
-from workers.convert.scope import BRANCH, FAILURE, KAMAILIO, REPLY, TranslationScope
+from workers.convert.scope import (
+    BRANCH_CONTEXT,
+    FAILURE_CONTEXT,
+    IS_KAMAILIO_KEY,
+    REPLY_CONTEXT,
+    TranslationScope,
+)
 from workers.convert.tokens import parse_script_number
 from workers.convert.variables import split_format_string, translate_text, translate_variable
 
 # The tests of `nat_test` in policy_runtime.py, by the bits of each module's own flags.
-_NAT_TESTS: Final = {
+_NAT_TEST_BITS: Final = {
     "kamailio": (1, 2, 4, 8, 16, 32, 64, 128),
     "opensips": (1, 2, 4, 8, 16, 1024, 128),
     "client_nat_test": (1, 2 | 16, 4, 1024),
@@ -57,8 +68,8 @@ def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
     text = argument_text(scope, call)
     names = re.split(r"\s*,\s*", text)
     bits = (
-        _NAT_TESTS.get(call.name)
-        or _NAT_TESTS["kamailio" if KAMAILIO in scope.constants else "opensips"]
+        _NAT_TEST_BITS.get(call.name)
+        or _NAT_TEST_BITS["kamailio" if IS_KAMAILIO_KEY in scope.constants else "opensips"]
     )
     if re.fullmatch(r"\d+|0x[0-9a-f]+", text) and not (flags := parse_script_number(text)) >> len(
         bits
@@ -73,7 +84,7 @@ def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_fix_contact(scope: TranslationScope, call: Call) -> PythonExpression:
-    scope.add_facts(FIXED_CONTACT)
+    scope.add_facts(FACT_CONTACT_FIXED)
     return scope.skip(FUNCTION_MAP[call.name].sipherd_equivalent)
 
 
@@ -95,20 +106,26 @@ def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpress
 def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `rtpengine_manage()` and similar. sipherd needs only the first offer of a call."""
     context, is_recording = scope.function.context, "recording" in call.name
-    is_end = context == FAILURE and call.name.endswith("manage")
-    is_offer = scope.path.has_new_call and context != REPLY and "answer" not in call.name
+    is_end = context == FAILURE_CONTEXT and call.name.endswith("manage")
+    is_offer = (
+        scope.path.has_initial_invite and context != REPLY_CONTEXT and "answer" not in call.name
+    )
     given = _media_arguments(scope, argument_text(scope, call) if "engine_" in call.name else "")
     given += ["record=True"] if is_recording else []
     if not is_offer and (is_recording or ("record=True" in given and "answer" in call.name)):
         scope.add_report_note(
-            "recording must start with the call: anchor_media(record=True)", RECORDS
+            "recording must start with the call: anchor_media(record=True)", SEVERITY_RECORDS
         )
     if is_end or not is_offer:
         return scope.skip("sipherd controls the media relay once anchor_media() has started it")
-    if scope.path.may(RELAYED):
-        scope.add_report_note("a later attempt keeps the media options of the first one", COMFORT)
-    if given and context == BRANCH and scope.path.may(BRANCHES):
-        scope.add_report_note("parallel branches all get the media options of the last one", CALLS)
+    if scope.path.kinds_with_fact(FACT_RELAYED):
+        scope.add_report_note(
+            "a later attempt keeps the media options of the first one", SEVERITY_MINOR
+        )
+    if given and context == BRANCH_CONTEXT and scope.path.kinds_with_fact(FACT_MULTIPLE_BRANCHES):
+        scope.add_report_note(
+            "parallel branches all get the media options of the last one", SEVERITY_ROUTING
+        )
     text = ", ".join(given)
     if re.search(r"start_recording|set_rtp\w+_set|_use_set", scope.script_text):
         text = f"**media_options({', '.join(['request', *given])})"  # several calls give options
@@ -129,7 +146,7 @@ def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
     understood = re.compile("|".join([_IMPLIED_FLAGS, *known]), re.I)
     if unknown := [each for each in dict.fromkeys(words.split()) if not understood.fullmatch(each)]:
         text = f"rtpengine flags {' '.join(unknown)} are not converted: see anchor_media()"
-        scope.add_report_note(text, CALLS)
+        scope.add_report_note(text, SEVERITY_ROUTING)
     if variables and options:
         return [f"**rtpengine_options({translate_text(scope, flags).text})"]
     return [f"{name}={value!r}".replace("'", '"') for name, value in options.items()]

@@ -17,13 +17,13 @@ from workers.convert.arguments import (
     translate_argument,
 )
 from workers.convert.code import (
-    ATOM,
+    ATOM_PRECEDENCE,
     BOOL,
-    COMPARED,
+    COMPARISON_PRECEDENCE,
     FALSE,
     INT,
-    NEGATED,
-    OR,
+    NOT_PRECEDENCE,
+    OR_PRECEDENCE,
     TRUE,
     PythonExpression,
     as_int,
@@ -34,26 +34,37 @@ from workers.convert.code import (
     regex_literal,
     str_literal,
 )
-from workers.convert.flow_state import BRANCHES, methods_tested_by_condition
-from workers.convert.grammar import OMITTED, Call
-from workers.convert.mappings import CALLS, COMFORT, SAFETY, split_words
+from workers.convert.flow_state import FACT_MULTIPLE_BRANCHES, methods_tested_by_condition
+from workers.convert.grammar import OMITTED_ARGUMENT, Call
+from workers.convert.mappings import (
+    SEVERITY_MINOR,
+    SEVERITY_ROUTING,
+    SEVERITY_SECURITY,
+    split_words,
+)
 from workers.convert.matching import build_method_test
-from workers.convert.scope import BRANCH, CHECKS_PRELOADED_ROUTE, KAMAILIO, REPLY, TranslationScope
+from workers.convert.scope import (
+    BRANCH_CONTEXT,
+    CHECKS_PRELOADED_ROUTE,
+    IS_KAMAILIO_KEY,
+    REPLY_CONTEXT,
+    TranslationScope,
+)
 from workers.convert.value_runtime import python_regex
 from workers.convert.variables import ParsedVariable, translate_text
 
-ADDED_HEADER: Final = "added header "  # the prefix of a fact; "*" stands for any name
+ADDED_HEADER_FACT_PREFIX: Final = "added header "  # the prefix of a fact; "*" stands for any name
 _MANAGED_HEADERS: Final = split_words(
     "via route record-route from to call-id cseq max-forwards content-length max-breadth v f t i l"
 )
-_EMPTY: Final = '""'
-_MANAGED: Final = "sipherd manages this header itself"
+_EMPTY_STRING_CODE: Final = '""'
+_MANAGED_HEADER_NOTE: Final = "sipherd manages this header itself"
 
 
 def build_initial_request_test(scope: TranslationScope) -> PythonExpression:
     """Return the condition that the request is outside a dialog."""
     if scope.path.in_dialog is None:
-        return PythonExpression("not request.in_dialog", BOOL, NEGATED)
+        return PythonExpression("not request.in_dialog", BOOL, NOT_PRECEDENCE)
     return FALSE if scope.path.in_dialog else TRUE
 
 
@@ -65,7 +76,7 @@ def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_has_totag(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.function.context == REPLY:
+    if scope.function.context == REPLY_CONTEXT:
         return PythonExpression("bool(reply.received.to_tag)", BOOL)
     known = scope.path.in_dialog
     return (
@@ -74,9 +85,11 @@ def _convert_has_totag(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_is_first_hop(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.function.context == REPLY:
+    if scope.function.context == REPLY_CONTEXT:
         return PythonExpression("is_first_hop(request, reply)", BOOL)
-    return PythonExpression('len(request.headers.get_all("Via", split=True)) == 1', BOOL, COMPARED)
+    return PythonExpression(
+        'len(request.headers.get_all("Via", split=True)) == 1', BOOL, COMPARISON_PRECEDENCE
+    )
 
 
 def _convert_max_forwards(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -84,15 +97,15 @@ def _convert_max_forwards(scope: TranslationScope, call: Call) -> PythonExpressi
     if call.name != "is_maxfwd_lt":
         codes = "{0: -1, None: 2}.get(request.max_forwards, 1)"
         scope.rc = PythonExpression(codes, INT)
-        return PythonExpression("request.max_forwards != 0", BOOL, COMPARED)
+        return PythonExpression("request.max_forwards != 0", BOOL, COMPARISON_PRECEDENCE)
     limit = as_int(translate_argument(scope, call.arguments[0])).text
-    return PythonExpression(f"request.max_forwards in range({limit})", BOOL, COMPARED)
+    return PythonExpression(f"request.max_forwards in range({limit})", BOOL, COMPARISON_PRECEDENCE)
 
 
 # -- headers --------------------------------------------------------------------------------------
 
 
-def _is_managed(name: str) -> bool:
+def _is_managed_header(name: str) -> bool:
     return name.lower() in _MANAGED_HEADERS
 
 
@@ -110,8 +123,8 @@ def translate_header_lines(
         if "$" not in text:
             return reject_call(scope, call, "this is not a header line")
         return f"header_pairs({text_argument(scope, call).text})"
-    if any(_is_managed(name.strip()) for name, _, _ in lines):
-        return reject_call(scope, call, _MANAGED)
+    if any(_is_managed_header(name.strip()) for name, _, _ in lines):
+        return reject_call(scope, call, _MANAGED_HEADER_NOTE)
     return [
         f'"{name.strip()}", {translate_text(scope, value.strip()).text}' for name, _, value in lines
     ]
@@ -139,23 +152,32 @@ def _build_header_addition(scope: TranslationScope, function: str, name: str, gi
     """
     message, name = message_object_name(scope), name.lower()
     was_appended, was_inserted = (
-        any(scope.path.may(f"{ADDED_HEADER}{each} by {verb}") for each in ("*", name))
+        any(
+            scope.path.kinds_with_fact(f"{ADDED_HEADER_FACT_PREFIX}{each} by {verb}")
+            for each in ("*", name)
+        )
         or (
-            name == "*" and any(each.endswith(verb) for each in scope.path.facts_like(ADDED_HEADER))
+            name == "*"
+            and any(
+                each.endswith(verb)
+                for each in scope.path.facts_with_prefix(ADDED_HEADER_FACT_PREFIX)
+            )
         )
         for verb in ("append_hf", "insert_hf")
     )
-    if name == "*" or name in _removed_names(scope.script_text):
-        scope.add_facts(ADDED_HEADER + name)
+    if name == "*" or name in _removed_header_names(scope.script_text):
+        scope.add_facts(ADDED_HEADER_FACT_PREFIX + name)
     inserted = _inserted_names(scope.script_text)
     if inserted and (name == "*" or inserted & {"*", name}):
-        scope.add_facts(f"{ADDED_HEADER}{name} by {function}")
+        scope.add_facts(f"{ADDED_HEADER_FACT_PREFIX}{name} by {function}")
     if function == "append_hf":
         return f"{message}.headers.append({given})"
     if not was_appended:
         return f"{message}.headers.add({given})"
     if was_inserted:
-        scope.add_report_note("this header comes before those that were inserted earlier", COMFORT)
+        scope.add_report_note(
+            "this header comes before those that were inserted earlier", SEVERITY_MINOR
+        )
     return f"insert_header({message}, {given})"
 
 
@@ -167,7 +189,7 @@ def _inserted_names(script: str) -> frozenset[str]:
 
 
 @lru_cache(1)
-def _removed_names(script: str) -> frozenset[str]:
+def _removed_header_names(script: str) -> frozenset[str]:
     return frozenset(re.findall(r"remove_hf\(\s*.([\w.-]+)", script.lower()))
 
 
@@ -179,21 +201,21 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         if re.search(r"\$[\w(]", name) or any(
             re.search(pattern, each, re.I) for each in _MANAGED_HEADERS[:9]
         ):
-            return reject_call(scope, call, "remove each header by its name", SAFETY)
+            return reject_call(scope, call, "remove each header by its name", SEVERITY_SECURITY)
         test = f"re.search({regex_literal(pattern)}, each, re.I)"
         names = f"[each for each in {message}.received.headers if {test}]"
         return PythonExpression(f"remove_received({message}, {names})", BOOL)
     if name.lower() == "route" and message == "request":
         scope.constants[CHECKS_PRELOADED_ROUTE] = ""
         scope.emit_line("request.remove_routes()")
-        return PythonExpression('"Route" in request.received.headers', BOOL, COMPARED)
-    if _is_managed(name):
-        return reject_call(scope, call, _MANAGED)
+        return PythonExpression('"Route" in request.received.headers', BOOL, COMPARISON_PRECEDENCE)
+    if _is_managed_header(name):
+        return reject_call(scope, call, _MANAGED_HEADER_NOTE)
     code = text_argument(scope, call).text
-    is_added = name.lower() not in _removed_names(scope.script_text) or any(
-        scope.path.may(ADDED_HEADER + each) for each in ("*", name.lower())
+    is_added = name.lower() not in _removed_header_names(scope.script_text) or any(
+        scope.path.kinds_with_fact(ADDED_HEADER_FACT_PREFIX + each) for each in ("*", name.lower())
     )
-    if is_added or call is not scope.unused_call:
+    if is_added or call is not scope.call_with_ignored_result:
         return PythonExpression(f"remove_received({message}, [{code}])", BOOL)
     scope.emit_line(f"del {message}.headers[{code}]")
     return TRUE
@@ -204,52 +226,58 @@ def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpress
     reason, uri = argument_text(scope, call), argument_text(scope, call, 1) or "$ou"
     value = translate_text(scope, f"<{uri}>;reason={reason}")
     scope.emit_line(f'request.headers.add("Diversion", {value.text})')
-    if "diversion" in _removed_names(scope.script_text):
-        scope.add_facts(f"{ADDED_HEADER}diversion")
+    if "diversion" in _removed_header_names(scope.script_text):
+        scope.add_facts(f"{ADDED_HEADER_FACT_PREFIX}diversion")
     return TRUE
 
 
 # -- From and To ----------------------------------------------------------------------------------
 
 
-def _emit_address_change(scope: TranslationScope, header: str, given: list[str]) -> None:
+def _emit_from_to_change(scope: TranslationScope, header: str, arguments: list[str]) -> None:
     """Emit `change_from()` or `change_to()`, which only an initial request needs."""
-    test = FALSE if scope.function.context == REPLY else build_initial_request_test(scope)
+    test = FALSE if scope.function.context == REPLY_CONTEXT else build_initial_request_test(scope)
     if test == FALSE:
         text = f"{header.title()} is not changed here; sipherd keeps the initial request's change"
-        scope.add_report_note(text, COMFORT)
+        scope.add_report_note(text, SEVERITY_MINOR)
     _note_change_for_all_branches(scope, header.title())
-    scope.emit_guarded(test, f"request.change_{header}({', '.join(given)})")
+    scope.emit_guarded(test, f"request.change_{header}({', '.join(arguments)})")
 
 
 def _note_change_for_all_branches(scope: TranslationScope, part: str) -> None:
-    if scope.function.context == BRANCH and scope.path.may(BRANCHES):
-        scope.add_report_note(f"parallel branches all get the {part} of the last one", CALLS)
+    if scope.function.context == BRANCH_CONTEXT and scope.path.kinds_with_fact(
+        FACT_MULTIPLE_BRANCHES
+    ):
+        scope.add_report_note(
+            f"parallel branches all get the {part} of the last one", SEVERITY_ROUTING
+        )
 
 
 def _display_name(code: PythonExpression) -> str:
     """Return the code for a display name without the quotes that the script puts around it."""
     constant = constant_value(as_str(code))
     if constant is None:
-        return f"""{as_str(code).as_operand(ATOM)}.strip('" ')"""
+        return f"""{as_str(code).as_operand(ATOM_PRECEDENCE)}.strip('" ')"""
     return str_literal(constant.strip('" ')).text
 
 
 def _convert_replace_address(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `uac_replace_from(name, uri)`. An empty name removes it; an empty URI stays."""
-    given, last = [], len(call.arguments) - 1
-    if last and call.arguments[0] is not OMITTED:
-        given.append(f"name={_display_name(translate_argument(scope, call.arguments[0]))}")
+    arguments, last = [], len(call.arguments) - 1
+    if last and call.arguments[0] is not OMITTED_ARGUMENT:
+        arguments.append(f"name={_display_name(translate_argument(scope, call.arguments[0]))}")
     if argument_text(scope, call, last):
-        given.append(f"uri={text_argument(scope, call, last).text}")
-    _emit_address_change(scope, call.name.rpartition("_")[2], given)
+        arguments.append(f"uri={text_argument(scope, call, last).text}")
+    _emit_from_to_change(scope, call.name.rpartition("_")[2], arguments)
     return TRUE
 
 
-def _assign_address(scope: TranslationScope, named: ParsedVariable, code: PythonExpression) -> None:
-    part = {"n": "name", "u": "uri", "U": "user", "d": "host"}[named.base[1]]
+def _assign_from_to_variable(
+    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
+) -> None:
+    part = {"n": "name", "u": "uri", "U": "user", "d": "host"}[variable.base[1]]
     value = _display_name(code) if part == "name" else as_str(code).text
-    _emit_address_change(scope, "from" if named.base[0] == "f" else "to", [f"{part}={value}"])
+    _emit_from_to_change(scope, "from" if variable.base[0] == "f" else "to", [f"{part}={value}"])
 
 
 # -- the body -------------------------------------------------------------------------------------
@@ -258,7 +286,7 @@ def _assign_address(scope: TranslationScope, named: ParsedVariable, code: Python
 def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `has_body("application/sdp")`. Only Kamailio's does not search multipart bodies."""
     message, wanted = message_object_name(scope), argument_text(scope, call).lower()
-    searches_parts = call.name != "has_body" or KAMAILIO not in scope.constants
+    searches_parts = call.name != "has_body" or IS_KAMAILIO_KEY not in scope.constants
     if call.name == "sdp_content" or (wanted == "application/sdp" and searches_parts):
         return PythonExpression(f"bool({message}.sdp)", BOOL)
     has_body = PythonExpression(f"bool({message}.received.body)", BOOL)
@@ -269,15 +297,19 @@ def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
     text = f'{message}.received.headers.get("Content-Type", "").lower().startswith("{wanted}")'
     if searches_parts:
         part = quote_python_string(f"content-type: {wanted}")
-        return PythonExpression(f"{text} or b{part} in {message}.received.body.lower()", BOOL, OR)
+        return PythonExpression(
+            f"{text} or b{part} in {message}.received.body.lower()", BOOL, OR_PRECEDENCE
+        )
     return logical_and(has_body, PythonExpression(text, BOOL))
 
 
 def _convert_set_body(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `set_body("text", "text/plain")` and `remove_body()`."""
-    given = [text_argument(scope, call, at).text for at in range(2 * (call.name == "set_body"))]
+    arguments = [text_argument(scope, call, at).text for at in range(2 * (call.name == "set_body"))]
     _note_change_for_all_branches(scope, "body")
-    scope.emit_line(f"{message_object_name(scope)}.replace_body({', '.join(given or [_EMPTY])})")
+    scope.emit_line(
+        f"{message_object_name(scope)}.replace_body({', '.join(arguments or [_EMPTY_STRING_CODE])})"
+    )
     return TRUE
 
 
@@ -294,5 +326,5 @@ HANDLERS: Final[dict[str, Handler]] = {
     "set_body": _convert_set_body,
 }
 ASSIGNERS: Final[dict[str, Callable[..., None]]] = dict.fromkeys(
-    ("fu", "fn", "fU", "fd", "tu", "tn", "tU", "td"), _assign_address
+    ("fu", "fn", "fU", "fd", "tu", "tn", "tU", "td"), _assign_from_to_variable
 )

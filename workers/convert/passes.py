@@ -11,7 +11,13 @@ from workers.convert.code import INT
 from workers.convert.flow_state import INITIAL_STATE, FlowState
 from workers.convert.grammar import RouteBlock
 from workers.convert.reading import SourceLine
-from workers.convert.report import CARRIED, DECIDE, NOTHING_TO_DO, ReportCollector, ReportEntry
+from workers.convert.report import (
+    NOTHING_TO_DO,
+    VERDICT_CONVERTED,
+    VERDICT_NEEDS_DECISION,
+    ReportCollector,
+    ReportEntry,
+)
 from workers.convert.scope import (
     DEFAULT_REPLY_ROUTE,
     MAIN_ROUTE,
@@ -25,8 +31,8 @@ from workers.convert.translator import RouteTranslator
 from workers.convert.variables import resolve_name_collisions
 
 MAX_PASSES: Final = 30
-WIDEN_AFTER: Final = 6  # passes after which a route's entry facts can only grow
-FULL_PASSES: Final = 1  # initial passes in which every route is retranslated
+PASSES_BEFORE_WIDENING: Final = 6  # passes after which a route's entry facts can only grow
+FULL_RETRANSLATION_PASSES: Final = 1  # initial passes in which every route is retranslated
 
 
 def translate_routes(
@@ -49,19 +55,23 @@ def translate_routes(
         if last is None:
             text = "\n".join(line.text for line in lines if not line.text.lstrip().startswith("#"))
             now.script_text, now.constants = text, dict(constants)
-            now.twins = resolve_name_collisions(text, _functions(now))
-            now.repeated = _repeatable_routes(blocks, lines)
+            now.python_names = resolve_name_collisions(text, _route_function_names(now))
+            now.repeatable_routes = _repeatable_routes(blocks, lines)
         if now.run(last):
             break
         last = now
     else:
-        now.report.record_verdict(0, 0, DECIDE, "the analysis did not settle: review routing.py")
+        now.report.record_verdict(
+            0, 0, VERDICT_NEEDS_DECISION, "the analysis did not settle: review routing.py"
+        )
     # A line that needs code in any context is carried over.
-    now.report.marks.sort(key=lambda mark: mark[0] == mark[1] and mark[2].verdict == CARRIED)
+    now.report.verdict_ranges.sort(
+        key=lambda mark: mark[0] == mark[1] and mark[2].verdict == VERDICT_CONVERTED
+    )
     return now, now.report
 
 
-def _functions(scope: TranslationScope) -> list[str]:
+def _route_function_names(scope: TranslationScope) -> list[str]:
     """Return the function names of all routes except the main one."""
     return [
         name
@@ -77,7 +87,9 @@ def _repeatable_routes(blocks: list[RouteBlock], lines: list[SourceLine]) -> set
         text = " ".join(
             each.text.partition("#")[0] for each in lines[block.first_line : block.last_line + 1]
         )
-        named = [f"route[{name}]" for name in _ROUTE.findall(text)] * (1 + ("while" in text))
+        named = [f"route[{name}]" for name in _ROUTE_CALL_PATTERN.findall(text)] * (
+            1 + ("while" in text)
+        )
         calls += [(f"{block.route_type}[{block.name}]", each) for each in named]
     found = {key for key, times in Counter(key for _, key in calls).items() if times > 1}
     callees: dict[str, set[str]] = {}
@@ -90,7 +102,7 @@ def _repeatable_routes(blocks: list[RouteBlock], lines: list[SourceLine]) -> set
     return found
 
 
-_ROUTE: Final = re.compile(r"""\broute\s*\(\s*["']?([\w-]+)""")
+_ROUTE_CALL_PATTERN: Final = re.compile(r"""\broute\s*\(\s*["']?([\w-]+)""")
 
 
 class TranslationPass(RouteTranslator):
@@ -100,11 +112,13 @@ class TranslationPass(RouteTranslator):
     builds on the results of the previous one, until nothing changes any more.
     """
 
-    entries: dict[str, dict[str, FlowState]]  # each route's entry facts, by calling route
+    route_entry_states: dict[
+        str, dict[str, FlowState]
+    ]  # each route's entry facts, by calling route
 
     def run(self, last: TranslationPass | None) -> bool:
         """Translate all reachable routes; return True if nothing has changed since `last`."""
-        self.entries = last.entries if last else {}
+        self.route_entry_states = last.route_entry_states if last else {}
         order = _callees_first(last.translations) if last else []
         # Alternate the order, so that facts flow from callers to callees and back.
         waiting = [
@@ -115,14 +129,14 @@ class TranslationPass(RouteTranslator):
         for key in waiting:
             kind, _, name = key[:-1].partition("[")
             if key not in self.translations and (kind, name) in self.blocks:
-                work = self._translate_if_changed(key, self.blocks[kind, name], last)
-                self.translations[key] = work
-                dict.__setitem__(self.previous_routes, key, work.summary)
-                waiting += work.function.reached_routes
+                translation = self._translate_if_changed(key, self.blocks[kind, name], last)
+                self.translations[key] = translation
+                dict.__setitem__(self.previous_routes, key, translation.summary)
+                waiting += translation.function.reached_routes
         for key in _callees_first(self.translations):
             self._merge_result(key, self.translations[key])
         self.translations = {key: self.translations[key] for key in self.route_summaries}
-        for callers in self.entries.values():
+        for callers in self.route_entry_states.values():
             for key in callers.keys() - self.translations.keys():
                 del callers[key]
         return last is not None and all(
@@ -131,77 +145,92 @@ class TranslationPass(RouteTranslator):
         )
 
     def _entry_state(self, key: str) -> FlowState | None:
-        """Return the facts with which a route is entered; None if no caller is known."""
-        states = [*self.entries.get(key, {}).values()]
+        """Return the flow analysis state at a route's start; None if no caller is known yet."""
+        states = [*self.route_entry_states.get(key, {}).values()]
         known = dict.get(self.previous_routes, key)
-        if self.pass_number >= WIDEN_AFTER and known and known.entry_state:
+        if self.pass_number >= PASSES_BEFORE_WIDENING and known and known.entry_state:
             states.append(known.entry_state)  # so that the passes end
         return reduce(FlowState.merged_with, states) if states else None
 
     def _translate_if_changed(
-        self, key: str, block: RouteBlock, last: TranslationPass | None
+        self, key: str, block: RouteBlock, previous_pass: TranslationPass | None
     ) -> RouteTranslation:
         """Translate a route, or reuse the previous result if its inputs are unchanged."""
-        state, old = self._entry_state(key), last.translations.get(key) if last else None
-        if old and self.pass_number > FULL_PASSES and self._is_current(key, old, state):
+        state, old = (
+            self._entry_state(key),
+            previous_pass.translations.get(key) if previous_pass else None,
+        )
+        if (
+            old
+            and self.pass_number > FULL_RETRANSLATION_PASSES
+            and self._is_translation_current(key, old, state)
+        ):
             return old
         routes, variables = self.previous_routes, self.previous_variables
-        routes.dependencies, variables.dependencies, self.report.marks = {}, {}, []
+        routes.dependencies, variables.dependencies, self.report.verdict_ranges = {}, {}, []
         summary = self.translate_route(key, block, state)
         for called in old.function.flow_state_by_called_route if old else ():
-            self.entries[called].pop(key, None)
+            self.route_entry_states[called].pop(key, None)
         for called, entered in self.function.flow_state_by_called_route.items():
-            self.entries.setdefault(called, {})[key] = entered
-        marks, self.report.marks = self.report.marks, []
+            self.route_entry_states.setdefault(called, {})[key] = entered
+        marks, self.report.verdict_ranges = self.report.verdict_ranges, []
         return RouteTranslation(
             self.function, summary, routes.dependencies, variables.dependencies, marks
         )
 
-    def _is_current(self, key: str, work: RouteTranslation, state: FlowState | None) -> bool:
+    def _is_translation_current(
+        self, key: str, translation: RouteTranslation, state: FlowState | None
+    ) -> bool:
         """Return True if nothing that a route's previous translation depended on has changed."""
         return not (
-            work.summary.entry_state != (state or INITIAL_STATE)
-            or work.summary.return_kind != self.return_kinds.get(key, "")
-            or self.previous_routes.have_dependencies_changed(work.route_dependencies)
-            or self.previous_variables.have_dependencies_changed(work.variable_dependencies)
+            translation.summary.entry_state != (state or INITIAL_STATE)
+            or translation.summary.return_kind != self.return_kinds.get(key, "")
+            or self.previous_routes.have_dependencies_changed(translation.route_dependencies)
+            or self.previous_variables.have_dependencies_changed(translation.variable_dependencies)
         )
 
-    def _merge_result(self, key: str, work: RouteTranslation) -> None:
+    def _merge_result(self, key: str, translation: RouteTranslation) -> None:
         """Store a route's summary, variable usage and verdicts."""
-        self.route_summaries[key] = work.summary
-        for name, usage in work.function.variable_usage.items():
+        self.route_summaries[key] = translation.summary
+        for name, usage in translation.function.variable_usage.items():
             total = self.variable_usage.setdefault(name, VariableUsage())
             total.reading_routes |= usage.reading_routes
             total.writing_routes |= usage.writing_routes
             total.value_types |= usage.value_types
             total.persists_across_runs |= usage.persists_across_runs
-        for route, kind in work.function.return_kinds.items():
+        for route, kind in translation.function.return_kinds.items():
             self.next_return_kinds[route] = (
                 INT if INT in (kind, self.next_return_kinds.get(route)) else kind
             )
-        is_omitted = not work.summary.has_effect and not key.startswith("route")
-        for first, last, entry in work.report_verdicts:
-            if is_omitted and entry.verdict == CARRIED:
+        is_omitted = not translation.summary.has_effect and not key.startswith("route")
+        for first, last, entry in translation.report_verdicts:
+            if is_omitted and entry.verdict == VERDICT_CONVERTED:
                 entry = ReportEntry(
                     NOTHING_TO_DO, f"{key} at most writes to the debug log or sets flags"
                 )
-            self.report.marks.append((first, last, entry))
+            self.report.verdict_ranges.append((first, last, entry))
 
 
-def _callees_first(works: dict[str, RouteTranslation]) -> list[str]:
+def _callees_first(translations: dict[str, RouteTranslation]) -> list[str]:
     """Return the reachable routes, callees before callers except in cycles."""
     found: dict[str, None] = {}
     begun: set[str] = set()
-    for first in sorted(works.keys() & {MAIN_ROUTE, DEFAULT_REPLY_ROUTE}):
-        way = [(first, iter(works[first].function.reached_routes))] if first not in begun else []
+    for first in sorted(translations.keys() & {MAIN_ROUTE, DEFAULT_REPLY_ROUTE}):
+        way = (
+            [(first, iter(translations[first].function.reached_routes))]
+            if first not in begun
+            else []
+        )
         begun.add(first)
         while way:
             key, rest = way[-1]
-            following = next((each for each in rest if each not in begun and each in works), None)
+            following = next(
+                (each for each in rest if each not in begun and each in translations), None
+            )
             if following is None:
                 found[key] = None
                 way.pop()
             else:
                 begun.add(following)
-                way.append((following, iter(works[following].function.reached_routes)))
+                way.append((following, iter(translations[following].function.reached_routes)))
     return list(found)

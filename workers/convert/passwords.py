@@ -8,7 +8,7 @@ from workers.convert.arguments import argument_text
 from workers.convert.code import ANY, PythonExpression, as_str, constant_value
 from workers.convert.external_lookups import emit_push_column
 from workers.convert.grammar import Call, format_expression
-from workers.convert.mappings import SAFETY
+from workers.convert.mappings import SEVERITY_SECURITY
 from workers.convert.scope import TranslationScope
 from workers.convert.tokens import parse_script_number
 from workers.convert.variables import (
@@ -27,10 +27,12 @@ def password_argument(scope: TranslationScope, call: Call) -> str | None:
     if not call.name.startswith("pv_"):
         return _query_subscriber(scope, call)
     if call.name.endswith("authorize"):
-        return _from_module_parameters(scope, call)
+        return _password_from_modparams(scope, call)
     flags = argument_text(scope, call, 2)
     if not re.fullmatch(r"\d+|0x[\da-fA-F]+", flags):
-        return scope.report_unsupported(format_expression(call), "unknown flags", SAFETY).text
+        return scope.report_unsupported(
+            format_expression(call), "unknown flags", SEVERITY_SECURITY
+        ).text
     password = translate_format_string(scope, argument_text(scope, call, 1))
     return _password(password, is_hash=bool(parse_script_number(flags) & 1))
 
@@ -39,18 +41,18 @@ def _password(value: PythonExpression, is_hash: bool) -> str:
     return f"ha1_password({value.text})" if is_hash else as_str(value).text
 
 
-def _from_module_parameters(scope: TranslationScope, call: Call) -> str:
+def _password_from_modparams(scope: TranslationScope, call: Call) -> str:
     """Return the password of OpenSIPS' `pv_www_authorize()`, which is valid for one user name."""
     specs = [scope.modparam(f"auth.{each}_spec") for each in ("username", "password")]
     if not all(specs):
         why = "username_spec or password_spec is not set"
-        return scope.report_unsupported(format_expression(call), why, SAFETY).text
+        return scope.report_unsupported(format_expression(call), why, SEVERITY_SECURITY).text
     user, password = (translate_variable(scope, each) for each in specs)
     is_user = f'compare(credential(request, "username"), "==", {user.text})'
     return f'{_password(password, not scope.is_enabled("auth.calculate_ha1"))} if {is_user} else ""'
 
 
-def _loaded_columns(scope: TranslationScope) -> dict[str, str]:
+def _load_credentials_columns(scope: TranslationScope) -> dict[str, str]:
     """Return the column for each AVP of `load_credentials` that the script reads."""
     found = {}
     for each in scope.modparam("auth_db.load_credentials").split(";"):
@@ -63,7 +65,7 @@ def _loaded_columns(scope: TranslationScope) -> dict[str, str]:
 
 def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
     """Emit the query that auth_db would run, unless `authorize()` runs the same one."""
-    is_plain, loaded = scope.is_enabled("auth_db.calculate_ha1"), _loaded_columns(scope)
+    is_plain, loaded = scope.is_enabled("auth_db.calculate_ha1"), _load_credentials_columns(scope)
     secret, user, domain = (
         (scope.modparam(f"auth_db.{name}_column") or default)
         for name, default in (("password", "ha1"), ("user", "username"), ("domain", "domain"))
@@ -76,7 +78,7 @@ def _query_subscriber(scope: TranslationScope, call: Call) -> str | None:
         return None
     if not all(re.fullmatch(r"[\w.]+", each) for each in (*names, *loaded.values())):
         why = "the table and its columns must be plain names"
-        return scope.report_unsupported(format_expression(call), why, SAFETY).text
+        return scope.report_unsupported(format_expression(call), why, SEVERITY_SECURITY).text
     columns = ", ".join(f"{each} AS c{at}" for at, each in enumerate([secret, *loaded.values()]))
     statement = f"SELECT {columns} FROM {names[0]} WHERE {user} = :user"
     values = 'user=credential(request, "user")'

@@ -11,7 +11,7 @@ from typing import Final
 from workers.convert.code import BOOL, INT, PythonExpression
 from workers.convert.grammar import RouteBlock
 from workers.convert.layout import (
-    COLUMNS,
+    MAX_LINE_LENGTH,
     IfNode,
     JumpNode,
     LineNode,
@@ -22,26 +22,28 @@ from workers.convert.layout import (
     flatten_code,
 )
 from workers.convert.relays import default_relay_options
-from workers.convert.runtime_source import HELPERS, IMPORTS
+from workers.convert.runtime_source import HELPER_SOURCES, IMPORTS
 from workers.convert.scope import (
     CHECKS_PRELOADED_ROUTE,
     DEFAULT_REPLY_ROUTE,
-    KAMAILIO,
+    IS_KAMAILIO_KEY,
     MAIN_ROUTE,
-    REPLY,
+    REPLY_CONTEXT,
     ROUTE_CONTEXTS,
     RouteSummary,
 )
 from workers.convert.translator import RouteTranslator
 
-_NO_CODE: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*'|#.*"""
-_NAME: Final = re.compile(rf"{_NO_CODE}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])")
+_STRING_OR_COMMENT_REGEX: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*'|#.*"""
+_IDENTIFIER_PATTERN: Final = re.compile(
+    rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])"
+)
 _FINAL_BOOLEAN_IF: Final = re.compile(  # a final condition that can be returned directly
     r"^(    )if ((?:await )?\w+\([^()]*\)):\n        return True\n    return False$", re.MULTILINE
 )
 # Core settings that OpenSIPS 3.1 no longer has; it renamed `listen` to `socket`.
 _OLD_SETTING: Final = re.compile(r"(?m)^[ \t]*(?:listen|children|debug|fork|disable_tcp)\s*=")
-_ON_REPLY: Final = '''
+_ON_REPLY_TEMPLATE: Final = '''
 @sipherd.on_reply
 def on_reply(request: sipherd.Request, reply: sipherd.Reply) -> None:
     """Pass each response to the onreply_route that t_on_reply() has armed."""
@@ -58,9 +60,9 @@ class PolicyBuilder:
         self.timers = timers  # source of the periodic task functions
         self.title = title
         self.routes = translator.route_summaries
-        self._name = translator.function_name
+        self._function_name = translator.function_name
         self.async_functions: set[str] = set()
-        self.refuses_route = False
+        self.rejects_preloaded_route = False
 
     def build_source_text(self) -> str:
         """Return the complete source text of routing.py."""
@@ -68,15 +70,19 @@ class PolicyBuilder:
         functions = self._build_functions()
         if any(key.startswith("onreply_route") for key in functions):
             first = "    every_reply(request, reply)\n" * (DEFAULT_REPLY_ROUTE in functions)
-            functions["on_reply"] = _ON_REPLY.replace("    if route", f"{first}    if route", 1)
+            functions["on_reply"] = _ON_REPLY_TEMPLATE.replace(
+                "    if route", f"{first}    if route", 1
+            )
         body = "\n\n".join([*functions.values(), *self.timers])
-        used = [*_names_in(body)]
+        used = [*_identifiers_in_code(body)]
         for name in used:  # the list grows by the names that the helpers use
-            if name in HELPERS:
-                used += _names_in(re.sub(r'(?s)""".*?"""', "", HELPERS[name])).difference(used)
-        body += "".join(f"\n\n{text}" for name, text in HELPERS.items() if name in used)
+            if name in HELPER_SOURCES:
+                used += _identifiers_in_code(
+                    re.sub(r'(?s)""".*?"""', "", HELPER_SOURCES[name])
+                ).difference(used)
+        body += "".join(f"\n\n{text}" for name, text in HELPER_SOURCES.items() if name in used)
         constants = self.translator.constants | {
-            "IS_KAMAILIO": str(is_kamailio := KAMAILIO in self.translator.constants),
+            "IS_KAMAILIO": str(is_kamailio := IS_KAMAILIO_KEY in self.translator.constants),
             "IS_OLD_OPENSIPS": str(
                 bool(not is_kamailio and _OLD_SETTING.search(self.translator.script_text))
             ),
@@ -106,11 +112,15 @@ class PolicyBuilder:
         if CHECKS_PRELOADED_ROUTE not in self.translator.constants and re.search(
             r"relay\w*\(", text
         ):
-            self.refuses_route = True
+            self.rejects_preloaded_route = True
             test = "not request.in_dialog and request.has_route"
-            main.nodes.insert(0, _exit_if(test, 'request.reply(403, "Preload Route denied")'))
+            main.nodes.insert(
+                0, _build_conditional_exit(test, 'request.reply(403, "Preload Route denied")')
+            )
         if "request.b2bua()" in text:
-            main.nodes.insert(0, _exit_if("request.came_by_our_route", "request.relay()"))
+            main.nodes.insert(
+                0, _build_conditional_exit("request.came_by_our_route", "request.relay()")
+            )
 
     def main_function_body(self) -> str | None:
         """Return the body of the main route's function, or None if it calls other routes."""
@@ -120,7 +130,7 @@ class PolicyBuilder:
 
     def _build_functions(self) -> dict[str, str]:
         """Return the source of each route that is used: the main route, then in script order."""
-        keys = {self._name(key): key for key in self.routes}
+        keys = {self._function_name(key): key for key in self.routes}
         has_default = (
             DEFAULT_REPLY_ROUTE in self.routes and self.routes[DEFAULT_REPLY_ROUTE].has_effect
         )
@@ -131,80 +141,86 @@ class PolicyBuilder:
         waiting = []
         for key in used:
             text = flatten_code(self.routes[key].nodes)
-            names = _names_in(text)
+            names = _identifiers_in_code(text)
             if "await" in names or key == MAIN_ROUTE or key.startswith(("failure_", "branch_")):
                 waiting.append(key)
             for called in (keys[name] for name in names & keys.keys()):
                 used += [] if called in callers else [called]
                 callers.setdefault(called, set()).update([key] * called.startswith("route"))
         for key in waiting:
-            if self._name(key) not in self.async_functions:
-                self.async_functions.add(self._name(key))
+            if self._function_name(key) not in self.async_functions:
+                self.async_functions.add(self._function_name(key))
                 waiting += callers[key]
-        used.sort(key=lambda key: (key != MAIN_ROUTE, self._block(key).first_line, key))
-        return {key: self._function(key, self.routes[key]) for key in used}
+        used.sort(key=lambda key: (key != MAIN_ROUTE, self._route_block(key).first_line, key))
+        return {key: self._build_function_source(key, self.routes[key]) for key in used}
 
-    def _function(self, key: str, known: RouteSummary) -> str:
-        kind, name = key.partition("[")[0], self._name(key)
+    def _build_function_source(self, key: str, summary: RouteSummary) -> str:
+        kind, name = key.partition("[")[0], self._function_name(key)
         exits, is_called = (
-            "exit" in known.jump_kinds,
+            "exit" in summary.jump_kinds,
             kind.startswith("route") and key != MAIN_ROUTE,
         )
         gives, words = "None", {"exit": "", "return": ""}
-        if known.return_kind:
-            gives = f"{known.return_kind}{' | None' * exits}"
-            words = {"exit": "None", "return": "1" if known.return_kind == INT else "True"}
-        elif exits and "return" in known.jump_kinds and is_called:
+        if summary.return_kind:
+            gives = f"{summary.return_kind}{' | None' * exits}"
+            words = {"exit": "None", "return": "1" if summary.return_kind == INT else "True"}
+        elif exits and "return" in summary.jump_kinds and is_called:
             gives, words = "bool", {"exit": "True", "return": "False"}
-        nodes, writer = list(known.nodes), PythonFunctionWriter({**words, "break": ""})
+        nodes, writer = list(summary.nodes), PythonFunctionWriter({**words, "break": ""})
         while gives == "None" and nodes and isinstance(nodes[-1], JumpNode):
             nodes.pop()  # the function ends here anyway
         writer.write_body(nodes, 1, is_tail=gives == "None")
         if gives != "None" and not always_ends_in_jump(nodes):
             writer.out.append(f"    return {words['return']}")
-        body = _CALL.sub(self._with_await, "\n".join(writer.out or ["    return"]))
+        body = _ROUTE_CALL_PATTERN.sub(
+            self._add_await_if_async, "\n".join(writer.out or ["    return"])
+        )
         body = _FINAL_BOOLEAN_IF.sub(r"\1return \2", body)
         given = "request: sipherd.Request" + ", reply: sipherd.Reply" * (
-            ROUTE_CONTEXTS[kind] == REPLY
+            ROUTE_CONTEXTS[kind] == REPLY_CONTEXT
         )
         head = f"{'async ' * (name in self.async_functions)}def {name}({given}) -> {gives}:"
-        if len(head) > COLUMNS:
+        if len(head) > MAX_LINE_LENGTH:
             head = head.replace(given, f"\n    {given}\n")
-        names = _names_in(body)
+        names = _identifiers_in_code(body)
         initial = [
-            f"    {each} = {value}" for each, value in known.initial_values.items() if each in names
+            f"    {each} = {value}"
+            for each, value in summary.initial_values.items()
+            if each in names
         ]
         decorator = ["@sipherd.on_every_request"] * (key == MAIN_ROUTE)
         lines = [
             *decorator,
             head,
-            f'    """{_route_docstring(self._block(key), key)}"""',
+            f'    """{_route_docstring(self._route_block(key), key)}"""',
             *initial,
             body,
         ]
         return "\n" + "\n".join(lines) + "\n"
 
-    def _with_await(self, call: re.Match[str]) -> str:
+    def _add_await_if_async(self, call: re.Match[str]) -> str:
         return f"await {call[0]}" if call[1] in self.async_functions else call[0]
 
-    def _block(self, key: str) -> RouteBlock:
+    def _route_block(self, key: str) -> RouteBlock:
         kind, _, name = key[:-1].partition("[")
         return self.translator.blocks[kind, name]
 
 
-_CALL: Final = re.compile(rf"{_NO_CODE}|(?<![.\w])(\w+)(?=\(\s*request)")
+_ROUTE_CALL_PATTERN: Final = re.compile(
+    rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])(\w+)(?=\(\s*request)"
+)
 
 
-def _names_in(code: str) -> set[str]:
+def _identifiers_in_code(code: str) -> set[str]:
     """Return the names that code uses, but not attributes, keyword arguments or text."""
-    return set(_NAME.findall(code))
+    return set(_IDENTIFIER_PATTERN.findall(code))
 
 
 def _import_order(line: str) -> tuple[bool, str]:
     return line.startswith("from"), line
 
 
-def _exit_if(test: str, line: str) -> IfNode:
+def _build_conditional_exit(test: str, line: str) -> IfNode:
     then: Nodes = [LineNode(line), JumpNode("exit")]
     return IfNode(PythonExpression(test, BOOL), then, [])
 
@@ -215,7 +231,9 @@ def _route_docstring(block: RouteBlock, key: str) -> str:
     for comment in block.comments[-3:]:
         lines = [line for line in clean_comments([comment]) if line[0] not in "-["]
         text = " ".join([text, *lines]) if comment[:1] == "#" else " ".join(lines[:1])
-    text = textwrap.shorten(text.replace("\\", "/").replace('"', "'"), COLUMNS - 12, placeholder="")
+    text = textwrap.shorten(
+        text.replace("\\", "/").replace('"', "'"), MAX_LINE_LENGTH - 12, placeholder=""
+    )
     text = text[:1].upper() + text[1:].rstrip(" ,-")
     if len(text) < 5:
         return "The main route." if key == MAIN_ROUTE else f"{key}."

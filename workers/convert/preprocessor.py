@@ -14,7 +14,7 @@ from workers.convert.reading import SourceLine, read_source_lines, uses_m4
 
 MAX_INCLUDE_DEPTH: Final = 16  # maximum include depth
 MAX_LINES: Final = 200_000
-_COMPARES: Final = re.compile(r"(\w+)\s*([=!<>]=|[<>])\s*(\w+|\"[^\"]*\"|'[^']*')")
+_COMPARISON_PATTERN: Final = re.compile(r"(\w+)\s*([=!<>]=|[<>])\s*(\w+|\"[^\"]*\"|'[^']*')")
 _OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
     "==": eq,
     "!=": ne,
@@ -23,27 +23,27 @@ _OPERATORS: Final[dict[str, Callable[[int, int], bool]]] = {
     ">": gt,
     ">=": ge,
 }
-_VERSIONS: Final = {"KAMAILIO_VERSION": "5008000"}
+_PREDEFINED_VERSIONS: Final = {"KAMAILIO_VERSION": "5008000"}
 
 _DIRECTIVE: Final = re.compile(r"\s*(?:#!|!!)\s*(\w+)\s*(.*?)\s*$")
 _INCLUDE: Final = re.compile(
     r"""\s*(?:\#!|!!)?\s*(include_file|import_file)\s+["']?([^"'\s;]+)["']?\s*;?\s*(?:\#.*)?$"""
 )
-_DEFINE: Final = re.compile(r"(\w+)\s*=?\s*(.*)", re.DOTALL)
-_TEXT_OR_COMMENT: Final = re.compile(
+_DEFINE_PATTERN: Final = re.compile(r"(\w+)\s*=?\s*(.*)", re.DOTALL)
+_STRING_OR_COMMENT_PATTERN: Final = re.compile(
     r"""("(?:\\.|[^"\\])*"?|'[^']*')|/\*.*?\*/|(?P<open>/\*).*|(?:#|(?<!:)//).*"""
 )
-_TEXT_OR_VARIABLE: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\$\w*\([^()]*\))""")
-_WORD: Final = re.compile(r"\w+")
-_TEMPLATE: Final = re.compile(r"\{%.*?%\}|<%.*?%>")
+_STRING_OR_VARIABLE_PATTERN: Final = re.compile(r"""("(?:\\.|[^"\\])*"|'[^']*'|\$\w*\([^()]*\))""")
+_IDENTIFIER_PATTERN: Final = re.compile(r"\w+")
+_TEMPLATE_TAG_PATTERN: Final = re.compile(r"\{%.*?%\}|<%.*?%>")
 _PLACEHOLDER: Final = re.compile(r"\{\{\{?([^{}]*)\}?\}\}|\$\{(\w+)[^}]*\}|@@(\w+)@@")
 
 
 # Modules that identify each server. In OpenSIPS, `#!ifdef` is only a comment.
-_OPENSIPS: Final = re.compile(
+_OPENSIPS_SCRIPT_PATTERN: Final = re.compile(
     r"^[ \t]*loadmodule\s+[\"'][^\"']*(?:proto_|signaling|sipmsgops)", re.M
 )
-_KAMAILIO: Final = re.compile(
+_KAMAILIO_SCRIPT_PATTERN: Final = re.compile(
     r"""^[ \t]*(?:#!(?:KAMAILIO|SER)\b|request_route|reply_route|loadmodule\s*["'](?:\S*/)?"""
     r"""(?:kex|pv|tmx|siputils|corex|ctl|jsonrpcs|htable|sanity)(?:\.so)?["'])""",
     re.M,
@@ -60,18 +60,18 @@ class SubstdefRule(NamedTuple):
 
     def apply(self, line: str) -> str:
         """Return `line` with the substitution applied to its strings, variables and names."""
-        pieces = _TEXT_OR_VARIABLE.split(line)
+        pieces = _STRING_OR_VARIABLE_PATTERN.split(line)
         for at, piece in enumerate(pieces):
             if at % 2:
-                pieces[at] = self.pattern.sub(self._expand, piece, self.limit)
+                pieces[at] = self.pattern.sub(self._expand_backreferences, piece, self.limit)
             elif self.definition is not None and self.pattern.pattern in piece:
                 pieces[at] = re.sub(
                     rf"\b{self.pattern.pattern}\b", lambda _: self.definition, piece
                 )
         return "".join(pieces)
 
-    def _expand(self, found: re.Match[str]) -> str:
-        groups = dict(enumerate([found[0], *found.groups("")]))
+    def _expand_backreferences(self, match: re.Match[str]) -> str:
+        groups = dict(enumerate([match[0], *match.groups("")]))
         return re.sub(r"\\(\d)", lambda number: groups.get(int(number[1]), ""), self.replacement)
 
 
@@ -96,29 +96,31 @@ class Preprocessor:
         self.lines: list[SourceLine] = []
         self.remarks: list[PreprocessorNote] = []
         self.all_lines: list[SourceLine] = []
-        self.conditions: list[tuple[str, bool]] = []
+        self.ifdef_stack: list[tuple[str, bool]] = []
         self.substitutions: list[tuple[str, SubstdefRule]] = []  # with text that any match has
         self.names = set(defined)
         self.is_opensips = False
-        self.replaced: set[str] = set()  # names already substituted in all lines
+        self.substituted_names: set[str] = set()  # names already substituted in all lines
         self._in_comment = False  # inside a /* comment opened on an earlier line
         self.mode = 0o666  # intersection of all source files' permissions
-        self._fixed = frozenset(defined)
+        self._command_line_defines = frozenset(defined)
         self.ran_m4 = uses_m4(script)
-        self._read(script, 0)
-        self.is_kamailio = any(_KAMAILIO.match(line.text) for line in self.all_lines)
-        if self.conditions:
+        self._read_file(script, 0)
+        self.is_kamailio = any(_KAMAILIO_SCRIPT_PATTERN.match(line.text) for line in self.all_lines)
+        if self.ifdef_stack:
             why = (
-                f"an #!endif is missing: the lines after `{self.conditions[-1][0]}` may be skipped"
+                f"an #!endif is missing: the lines after `{self.ifdef_stack[-1][0]}` may be skipped"
             )
             self.remarks.append(PreprocessorNote(self.all_lines[-1], True, why))
 
-    def _read(self, path: Path, depth: int) -> None:
+    def _read_file(self, path: Path, depth: int) -> None:
         lines = read_source_lines(path, self.root)
         self.mode &= path.stat().st_mode
         if not depth:
             text = "\n".join(line.text for line in lines)
-            self.is_opensips = bool(_OPENSIPS.search(text)) and not _KAMAILIO.search(text)
+            self.is_opensips = bool(
+                _OPENSIPS_SCRIPT_PATTERN.search(text)
+            ) and not _KAMAILIO_SCRIPT_PATTERN.search(text)
         if lines and not lines[-1].text:
             lines.pop()
         pending = ""
@@ -136,49 +138,51 @@ class Preprocessor:
             pending = ""
             include = _INCLUDE.match(text)
             if include:
-                if self._is_left_out(line):
+                if self._is_excluded_by_ifdef(line):
                     continue
                 self._include(line, include, path.parent, depth)
             elif directive:
                 self._on_directive(line, directive[1].lower(), directive[2])
-            elif not self._is_left_out(line):
+            elif not self._is_excluded_by_ifdef(line):
                 self._add_line(line)
 
-    def _is_left_out(self, line: SourceLine) -> bool:
-        for name, holds in self.conditions:
+    def _is_excluded_by_ifdef(self, line: SourceLine) -> bool:
+        for name, holds in self.ifdef_stack:
             if not holds:
                 self.remarks.append(PreprocessorNote(line, False, f"skipped: {name}"))
                 return True
         return False
 
-    def _substituted(self, text: str) -> str:
+    def _apply_substitutions(self, text: str) -> str:
         for needle, rule in self.substitutions:
             if needle in text:
                 text = rule.apply(text)
         return text
 
     def _add_line(self, line: SourceLine) -> None:
-        text, was_in_comment = self._substituted(line.text), self._in_comment
-        pieces = _TEXT_OR_COMMENT.finditer(f"/* {text}" if self._in_comment else text)
+        text, was_in_comment = self._apply_substitutions(line.text), self._in_comment
+        pieces = _STRING_OR_COMMENT_PATTERN.finditer(f"/* {text}" if self._in_comment else text)
         self._in_comment = any(each["open"] for each in pieces)
-        if _TEMPLATE.search(text):
+        if _TEMPLATE_TAG_PATTERN.search(text):
             self.remarks.append(
                 PreprocessorNote(
                     line, True, "template syntax: render it first; both branches were kept"
                 )
             )
-            text = _TEMPLATE.sub("", text)
+            text = _TEMPLATE_TAG_PATTERN.sub("", text)
         if "{{" in text or "${" in text or "@@" in text:
             is_code = not was_in_comment and _PLACEHOLDER.search(_without_comments(text))
             text = _PLACEHOLDER.sub(partial(self._fill_placeholder, line, bool(is_code)), text)
         self.lines.append(line._replace(text=text))
 
-    def _fill_placeholder(self, line: SourceLine, is_code: bool, found: re.Match[str]) -> str:
+    def _fill_placeholder(self, line: SourceLine, is_code: bool, match: re.Match[str]) -> str:
         """Return the value of a template's `{{ NAME }}`, or else its name, which is reported."""
-        name = "_".join(_WORD.findall(next(filter(None, found.groups()), ""))) or "PLACE"
-        if is_code and name not in self._fixed:
+        name = (
+            "_".join(_IDENTIFIER_PATTERN.findall(next(filter(None, match.groups()), ""))) or "PLACE"
+        )
+        if is_code and name not in self._command_line_defines:
             self.remarks.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
-        return self.defined[name] if name in self._fixed else name
+        return self.defined[name] if name in self._command_line_defines else name
 
     def _include(self, line: SourceLine, include: re.Match[str], folder: Path, depth: int) -> None:
         kind, name = include[1], include[2]
@@ -200,39 +204,41 @@ class Preprocessor:
             )
             return
         self.remarks.append(PreprocessorNote(line, False, f"included {name}"))
-        self._read(found[0], depth + 1)
+        self._read_file(found[0], depth + 1)
 
     # -- directives ---------------------------------------------------------------------------
 
-    def _on_directive(self, line: SourceLine, word: str, rest: str) -> None:
-        if word in ("ifdef", "ifndef", "ifexp"):
-            self._begin_conditional(word, rest)
-        elif word == "else" and self.conditions:
-            name, holds = self.conditions[-1]
-            self.conditions[-1] = (_opposite(name), not holds)
-        elif word == "endif" and self.conditions:
-            self.conditions.pop()
-        elif self._is_left_out(line):
+    def _on_directive(self, line: SourceLine, directive: str, arguments: str) -> None:
+        if directive in ("ifdef", "ifndef", "ifexp"):
+            self._begin_conditional(directive, arguments)
+        elif directive == "else" and self.ifdef_stack:
+            name, holds = self.ifdef_stack[-1]
+            self.ifdef_stack[-1] = (_negate_condition_text(name), not holds)
+        elif directive == "endif" and self.ifdef_stack:
+            self.ifdef_stack.pop()
+        elif self._is_excluded_by_ifdef(line):
             return
-        elif re.fullmatch(r"(?:try|re)?def(?:ine|(?:exp|env)s?)?", word):
-            self._define(line, word, rest)
-        elif word in ("substdef", "substdefs", "subst"):
-            self._substitute(word, rest)
-        elif word not in ("kamailio", "opensips", "ser", "all", "maxcompat"):
-            self.remarks.append(PreprocessorNote(line, True, f"unknown directive {word}"))
+        elif re.fullmatch(r"(?:try|re)?def(?:ine|(?:exp|env)s?)?", directive):
+            self._on_define(line, directive, arguments)
+        elif directive in ("substdef", "substdefs", "subst"):
+            self._on_subst_directive(directive, arguments)
+        elif directive not in ("kamailio", "opensips", "ser", "all", "maxcompat"):
+            self.remarks.append(PreprocessorNote(line, True, f"unknown directive {directive}"))
             return
         self.remarks.append(PreprocessorNote(line, False, "applied by the preprocessor"))
 
-    def _begin_conditional(self, word: str, rest: str) -> None:
-        if word == "ifexp":
-            self.conditions.append(
-                (f"#!ifexp {rest}", self._evaluate_ifexp(_without_comments(rest)))
+    def _begin_conditional(self, directive: str, arguments: str) -> None:
+        if directive == "ifexp":
+            self.ifdef_stack.append(
+                (f"#!ifexp {arguments}", self._evaluate_ifexp(_without_comments(arguments)))
             )
             return
-        found = _WORD.search(rest)
+        found = _IDENTIFIER_PATTERN.search(arguments)
         name = found[0] if found else ""
-        holds = (name in self.names) == (word == "ifdef")
-        self.conditions.append((f"{name} is {'not ' if word == 'ifdef' else ''}defined", holds))
+        holds = (name in self.names) == (directive == "ifdef")
+        self.ifdef_stack.append(
+            (f"{name} is {'not ' if directive == 'ifdef' else ''}defined", holds)
+        )
 
     def _evaluate_ifexp(self, text: str) -> bool:
         """Evaluate an `#!ifexp` expression: names, comparisons, `!`, `||`, `&&` and parentheses."""
@@ -244,58 +250,60 @@ class Preprocessor:
             return self._evaluate_ifexp(plain[1:].removesuffix(")"))
         if plain.startswith("!"):
             return not self._evaluate_ifexp(plain[1:])
-        if compared := _COMPARES.fullmatch(plain):
-            one, other = (self._value_of(each) for each in compared.group(1, 3))
+        if compared := _COMPARISON_PATTERN.fullmatch(plain):
+            one, other = (self._defined_value(each) for each in compared.group(1, 3))
             if one.isdigit() and other.isdigit():
                 return _OPERATORS[compared[2]](int(one), int(other))
             return (one == other) == (compared[2] != "!=")
-        return (plain in self.names or plain.isdigit()) and self._value_of(plain) != "0"
+        return (plain in self.names or plain.isdigit()) and self._defined_value(plain) != "0"
 
-    def _value_of(self, word: str) -> str:
-        return self.defined.get(word, _VERSIONS.get(word, word)).strip().strip("\"'")
+    def _defined_value(self, name: str) -> str:
+        return self.defined.get(name, _PREDEFINED_VERSIONS.get(name, name)).strip().strip("\"'")
 
-    def _define(self, line: SourceLine, word: str, rest: str) -> None:
-        found = _DEFINE.match(rest)
+    def _on_define(self, line: SourceLine, directive: str, arguments: str) -> None:
+        found = _DEFINE_PATTERN.match(arguments)
         if not found:
             return
         name, value = found[1], found[2]
-        if name in self._fixed or (name in self.names and word.startswith("try")):
+        if name in self._command_line_defines or (
+            name in self.names and directive.startswith("try")
+        ):
             return
-        if "env" in word:
+        if "env" in directive:
             self.remarks.append(PreprocessorNote(line, True, f"give the value with -A {name}=..."))
             return
-        if "exp" in word and not re.fullmatch(r'\d+|"[^"]*"', _without_comments(value)):
+        if "exp" in directive and not re.fullmatch(r'\d+|"[^"]*"', _without_comments(value)):
             why = f"the expression is not evaluated: give its result with -A {name}=..."
             self.remarks.append(PreprocessorNote(line, True, why))
         self.names.add(name)
-        self.defined[name] = self._substituted(_without_comments(value))
+        self.defined[name] = self._apply_substitutions(_without_comments(value))
 
-    def _substitute(self, word: str, rest: str) -> None:
-        text = rest.strip().strip("\"'")
+    def _on_subst_directive(self, directive: str, arguments: str) -> None:
+        text = arguments.strip().strip("\"'")
         parts = text[1:].split(text[0]) if text else []
         if len(parts) < 2:
             return
         old, flags, definition = parts[0], "".join(parts[2:]), None
-        new = self._substituted(f'"{parts[1]}"')[1:-1]
-        if word != "subst" and _WORD.fullmatch(old):
+        new = self._apply_substitutions(f'"{parts[1]}"')[1:-1]
+        if directive != "subst" and _IDENTIFIER_PATTERN.fullmatch(old):
             self.names.add(old)
-            self.replaced.add(old)
-            new = self.defined[old] if old in self._fixed else new
-            definition = self.defined[old] = f'"{new}"' if word == "substdefs" else new
+            self.substituted_names.add(old)
+            new = self.defined[old] if old in self._command_line_defines else new
+            definition = self.defined[old] = f'"{new}"' if directive == "substdefs" else new
         try:
             pattern = re.compile(old, re.IGNORECASE if "i" in flags else 0)
         except re.error:
             pattern = re.compile(re.escape(old))
-        needle = old if _WORD.fullmatch(old) and "i" not in flags else ""
+        needle = old if _IDENTIFIER_PATTERN.fullmatch(old) and "i" not in flags else ""
         rule = SubstdefRule(pattern, new, int("g" not in flags), definition)
         self.substitutions.append((needle, rule))
 
 
 def _without_comments(text: str) -> str:
-    return _TEXT_OR_COMMENT.sub(lambda found: found[1] or "", text).strip()
+    return _STRING_OR_COMMENT_PATTERN.sub(lambda found: found[1] or "", text).strip()
 
 
-def _opposite(name: str) -> str:
+def _negate_condition_text(name: str) -> str:
     return name.replace("is not", "is") if "is not" in name else name.replace(" is ", " is not ")
 
 

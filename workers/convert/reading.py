@@ -10,11 +10,11 @@ from typing import Final, NamedTuple
 from proxy.errors import ConfigError
 
 MAX_SCRIPT_BYTES: Final = 16 * 1024 * 1024
-M4: Final = re.compile(
+M4_MACRO_PATTERN: Final = re.compile(
     r"^(?:dnl\b|changequote\(|include\(`|(?:define|ifelse|ifdef)\(`)", re.MULTILINE
 )
-_SYNC: Final = re.compile(r'#line (\d+)(?: "(.*)")?')
-M4_SECONDS: Final = 20
+_M4_LINE_MARKER_PATTERN: Final = re.compile(r'#line (\d+)(?: "(.*)")?')
+M4_TIMEOUT_S: Final = 20
 # disabled m4 builtins that have side effects
 UNSAFE_M4_BUILTINS: Final = ("syscmd", "esyscmd", "builtin", "debugfile", "maketemp", "mkstemp")
 
@@ -55,14 +55,14 @@ def read_source_lines(path: Path, root: Path) -> list[SourceLine]:
     """Return a file's lines, after m4 if needed, with the file name relative to `root`."""
     name = path.relative_to(root).as_posix() if path.is_relative_to(root) else str(path)
     text = read_script_text(path)
-    if M4.search(text):
+    if M4_MACRO_PATTERN.search(text):
         return _run_m4(path, name)
     return [SourceLine(name, number, each) for number, each in enumerate(text.split("\n"), 1)]
 
 
 def uses_m4(path: Path) -> bool:
     """Return True if a script contains m4 macros."""
-    return bool(M4.search(read_script_text(path)))
+    return bool(M4_MACRO_PATTERN.search(read_script_text(path)))
 
 
 def _run_m4(path: Path, name: str) -> list[SourceLine]:
@@ -72,7 +72,7 @@ def _run_m4(path: Path, name: str) -> list[SourceLine]:
             ["m4", "-s", *(f"-U{name}" for name in UNSAFE_M4_BUILTINS), "--", path.name],
             cwd=path.parent,
             capture_output=True,
-            timeout=M4_SECONDS,
+            timeout=M4_TIMEOUT_S,
             check=False,
         )
     except FileNotFoundError:
@@ -83,7 +83,7 @@ def _run_m4(path: Path, name: str) -> list[SourceLine]:
         raise ConfigError([f"{path}: {decode_script_bytes(ran.stderr).strip()}"])
     lines, file, number = [], name, 0
     for text in decode_script_bytes(ran.stdout).split("\n"):
-        if sync := _SYNC.fullmatch(text):
+        if sync := _M4_LINE_MARKER_PATTERN.fullmatch(text):
             number = int(sync[1]) - 1
             if sync[2]:  # m4 only names the file when it changes
                 file = (Path(name).parent / sync[2]).as_posix()

@@ -8,13 +8,13 @@ from typing import Final
 
 from workers.convert.arguments import Handler, argument_text, reject_call, translate_argument
 from workers.convert.code import (
-    AND,
+    AND_PRECEDENCE,
     BOOL,
-    COMPARED,
+    COMPARISON_PRECEDENCE,
     FALSE,
     INT,
-    NEGATED,
-    NOTHING,
+    NONE_LITERAL,
+    NOT_PRECEDENCE,
     OPTIONAL,
     STR,
     TRUE,
@@ -31,47 +31,49 @@ from workers.convert.destinations import (
     emit_relay_option,
 )
 from workers.convert.flow_state import (
-    AWAITED,
-    BRANCHES,
-    DYNAMIC_ROUTING,
-    FIXED_CONTACT,
-    GATEWAY,
-    IN_DIALOG,
-    NEW_TARGET,
-    NEXT_HOP,
-    RELAYED,
-    SOCKET,
-    UNHANDLED,
+    FACT_CONTACT_FIXED,
+    FACT_DYNAMIC_ROUTING,
+    FACT_GATEWAY_SELECTED,
+    FACT_MULTIPLE_BRANCHES,
+    FACT_NEXT_HOP_SET,
+    FACT_RELAY_AWAITED,
+    FACT_RELAYED,
+    FACT_SEND_SOCKET_SET,
+    FACT_TARGET_CHANGED,
+    FACT_UNHANDLED,
+    IN_DIALOG_MASK,
 )
 from workers.convert.grammar import Call, IfStatement, format_expression
 from workers.convert.identity import report_rejected_request
-from workers.convert.mappings import CALLS, COMFORT
+from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.matching import build_status_test
 from workers.convert.scope import (
-    BRANCH,
+    BRANCH_CONTEXT,
     DEFAULT_REPLY_ROUTE,
-    FAILURE,
+    FAILURE_CONTEXT,
     FLAG_EFFECT,
-    KAMAILIO,
+    IS_KAMAILIO_KEY,
     OTHER_EFFECT,
-    REPLY,
-    REQUEST,
+    REPLY_CONTEXT,
+    REQUEST_CONTEXT,
     TranslationScope,
 )
 from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
 
-_FAILURE: Final = 'request.values["failure"]'
+_FAILURE_RESPONSE_CODE: Final = 'request.values["failure"]'
 # The key in `request.values` that holds the armed route of each type.
-_ARMED: Final = {
+_ARMED_ROUTE_KEYS: Final = {
     "failure_route": "on_failure",
     "branch_route": "on_branch",
     "onreply_route": "on_reply",
 }
-_ARMING: Final = {f"t_{name}": kind for kind, name in _ARMED.items()}
+_ROUTE_TYPE_BY_T_ON_FUNCTION: Final = {
+    f"t_{name}": kind for kind, name in _ARMED_ROUTE_KEYS.items()
+}
 _RELAY_FLAGS: Final = re.compile(r"0x[0-9a-fA-F]+|[0-9]|(?:(?:no|pass|allow)-[\w-]+,? ?)*")
 # flags that only suppress the original's own 100 and 477 responses, or pass on a Reason header
 _IMPLIED_FLAGS: Final = re.compile(r"(?:0x)?0*[0-3]|(?:(?:no-auto-477|pass-reason-hdr),? ?)*")
-_ADDRESS: Final = re.compile(
+_NEXT_HOP_ADDRESS_PATTERN: Final = re.compile(
     r"(?:sip:)?(?:(udp|tcp|tls|ws|wss):)?(\[[^\]]+\]|[^:;\[\]]+)(?::(\d+|\$[^:;]+))?"
 )
 # AVPs that module parameters name, and that t_relay() reads; their values are seconds
@@ -84,9 +86,9 @@ TIMEOUT_PARAMETERS: Final = {
 
 def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_relay()`, using the destination that the preceding statements have set."""
-    if scope.function.context in (REPLY, BRANCH):
+    if scope.function.context in (REPLY_CONTEXT, BRANCH_CONTEXT):
         return reject_call(scope, call, f"a {scope.function.context} route cannot relay")
-    if call.name == "forward" and scope.path.may(BRANCHES):
+    if call.name == "forward" and scope.path.kinds_with_fact(FACT_MULTIPLE_BRANCHES):
         scope.emit_line('request.values.pop("branches", None)', "forward() does not fork")
     if not _emit_address_argument(scope, call):
         return reject_call(scope, call, "pass the address as relay(next_hop=)")
@@ -96,72 +98,114 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         return FALSE
     report_rejected_request(scope)
     _emit_timeout_avps(scope)
-    armed = {kind: _enter_armed_routes(scope, kind) for kind in _ARMED}
+    armed = {kind: _enter_armed_routes(scope, kind) for kind in _ARMED_ROUTE_KEYS}
     _report_differences(scope, armed["failure_route"])
     has_routes = armed["failure_route"] or armed["branch_route"]
     if has_routes and call.name == "forward":
-        scope.add_report_note("forward() was stateless, but here the armed routes run", CALLS)
-    if has_routes or scope.path.may(GATEWAY):
+        scope.add_report_note(
+            "forward() was stateless, but here the armed routes run", SEVERITY_ROUTING
+        )
+    if has_routes or scope.path.kinds_with_fact(FACT_GATEWAY_SELECTED):
         text = "await relay_with_routes(request)" if has_routes else "await relay(request)"
     else:
-        is_plain = not scope.path.may(NEXT_HOP) and not default_relay_options(scope)
+        is_plain = not scope.path.kinds_with_fact(FACT_NEXT_HOP_SET) and not default_relay_options(
+            scope
+        )
         text = "request.relay()" if is_plain else "relay(request)"
     if is_allowed != TRUE:  # the relay changes what the test reads
         scope.emit_line(f"result = {is_allowed.text}")
         is_allowed = PythonExpression("result", BOOL)
     scope.emit_guarded(is_allowed, text)
-    if scope.function.context == REQUEST:
+    if scope.function.context == REQUEST_CONTEXT:
         scope.write_variable("relayed", TRUE)
-    waits = [AWAITED] if armed["failure_route"] or scope.path.may(GATEWAY) else []
+    waits = (
+        [FACT_RELAY_AWAITED]
+        if armed["failure_route"] or scope.path.kinds_with_fact(FACT_GATEWAY_SELECTED)
+        else []
+    )
     scope.add_facts(
-        RELAYED, *waits, removed=[UNHANDLED, NEW_TARGET, BRANCHES, *_used_routes(scope)]
+        FACT_RELAYED,
+        *waits,
+        removed=[
+            FACT_UNHANDLED,
+            FACT_TARGET_CHANGED,
+            FACT_MULTIPLE_BRANCHES,
+            *_routes_disarmed_by_relay(scope),
+        ],
     )
     return is_allowed
 
 
 def _build_repeated_relay_test(scope: TranslationScope) -> PythonExpression:
-    """Return the condition for a relay: Kamailio needs a new destination, OpenSIPS no 6xx."""
+    """Return the condition under which the original server would relay a request again.
+
+    Kamailio needs a new destination, and OpenSIPS must not have received a 6xx.
+    """
     path = scope.path
-    if KAMAILIO not in scope.constants:
+    if IS_KAMAILIO_KEY not in scope.constants:
         is_blocked = (
-            scope.function.context == FAILURE and scope.modparam("tm.disable_6xx_block") != "1"
+            scope.function.context == FAILURE_CONTEXT
+            and scope.modparam("tm.disable_6xx_block") != "1"
         )
-        return PythonExpression(f"{_FAILURE}.status < 600", BOOL, COMPARED) if is_blocked else TRUE
-    if not path.may(RELAYED) or "uac_auth" in scope.script_text:
+        return (
+            PythonExpression(f"{_FAILURE_RESPONSE_CODE}.status < 600", BOOL, COMPARISON_PRECEDENCE)
+            if is_blocked
+            else TRUE
+        )
+    if not path.kinds_with_fact(FACT_RELAYED) or "uac_auth" in scope.script_text:
         return TRUE
-    if path.may(UNHANDLED):  # this is the first relay on some paths
-        if path.may(NEW_TARGET) & path.may(RELAYED):
-            scope.add_report_note("a request that is already relayed gets no further branch", CALLS)
+    if path.kinds_with_fact(FACT_UNHANDLED):  # this is the first relay on some paths
+        if path.kinds_with_fact(FACT_TARGET_CHANGED) & path.kinds_with_fact(FACT_RELAYED):
+            scope.add_report_note(
+                "a request that is already relayed gets no further branch", SEVERITY_ROUTING
+            )
         return negate_expression(scope.read_variable("relayed"))
-    if not path.may(NEW_TARGET) and path.may(BRANCHES):
+    if not path.kinds_with_fact(FACT_TARGET_CHANGED) and path.kinds_with_fact(
+        FACT_MULTIPLE_BRANCHES
+    ):
         scope.emit_line('request.uri = request.values["branches"].pop(0).uri', "only the branches")
-        emit_next_hop(scope, NOTHING)
-    return TRUE if path.may(NEW_TARGET) or path.may(BRANCHES) else FALSE
+        emit_next_hop(scope, NONE_LITERAL)
+    return (
+        TRUE
+        if path.kinds_with_fact(FACT_TARGET_CHANGED) or path.kinds_with_fact(FACT_MULTIPLE_BRANCHES)
+        else FALSE
+    )
 
 
 def _report_differences(scope: TranslationScope, has_failure_route: bool) -> None:
-    """Report what the preceding statements mean for this relay, where sipherd differs."""
+    """Add report notes where this `t_relay()` behaves differently in sipherd.
+
+    The differences depend on what the script has done to the request before the relay.
+    """
     path = scope.path
-    if path.may(DYNAMIC_ROUTING) and path.may(SOCKET):
-        scope.add_report_note("set the socket on the gateway, or dr_rules does not apply", CALLS)
-    if scope.function.context == REQUEST and path.kinds & ~(
-        path.may(UNHANDLED) | path.may(RELAYED)
+    if path.kinds_with_fact(FACT_DYNAMIC_ROUTING) and path.kinds_with_fact(FACT_SEND_SOCKET_SET):
+        scope.add_report_note(
+            "set the socket on the gateway, or dr_rules does not apply", SEVERITY_ROUTING
+        )
+    if scope.function.context == REQUEST_CONTEXT and path.request_kinds_mask & ~(
+        path.kinds_with_fact(FACT_UNHANDLED) | path.kinds_with_fact(FACT_RELAYED)
     ):
-        scope.add_report_note("sipherd does not relay a request that it has responded to", CALLS)
-    fixed = path.only(path.may(FIXED_CONTACT) & ~IN_DIALOG).methods
+        scope.add_report_note(
+            "sipherd does not relay a request that it has responded to", SEVERITY_ROUTING
+        )
+    fixed = path.restricted_to(path.kinds_with_fact(FACT_CONTACT_FIXED) & ~IN_DIALOG_MASK).methods
     if "REGISTER" in fixed and "add_path" not in scope.script_text:
         scope.add_report_note(
-            "a relayed REGISTER keeps its Contact: call request.add_path()", CALLS
+            "a relayed REGISTER keeps its Contact: call request.add_path()", SEVERITY_ROUTING
         )
     if "INVITE" in fixed and not re.search("record_route|topology_hiding", scope.script_text):
-        scope.add_report_note("the Contact stays as it is: call request.record_route()", CALLS)
+        scope.add_report_note(
+            "the Contact stays as it is: call request.record_route()", SEVERITY_ROUTING
+        )
     for key in (
-        (*path.facts_like("onreply_route["), DEFAULT_REPLY_ROUTE) if has_failure_route else ()
+        (*path.facts_with_prefix("onreply_route["), DEFAULT_REPLY_ROUTE)
+        if has_failure_route
+        else ()
     ):
         known = scope.previous_routes.get(key)
         if known and known.effects & {FLAG_EFFECT, OTHER_EFFECT}:
             text = f"{key} runs only for forwarded responses, so not before the failure_route"
-            scope.add_report_note(text, CALLS)
+            scope.add_report_note(text, SEVERITY_ROUTING)
 
 
 def default_relay_options(scope: TranslationScope) -> dict[str, float]:
@@ -183,17 +227,19 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
         given = [":".join(given)]
     for flags in filter(_RELAY_FLAGS.fullmatch, given):
         if not _IMPLIED_FLAGS.fullmatch(flags):
-            scope.add_report_note(f"the relay flags {flags} are not converted", CALLS)
+            scope.add_report_note(f"the relay flags {flags} are not converted", SEVERITY_ROUTING)
     given = [each for each in given if not _RELAY_FLAGS.fullmatch(each)]
     transport = call.name.partition("t_relay_to_")[2]
     if not given or given == ["uri:host", "uri:port"]:
         return not transport
-    found = _ADDRESS.fullmatch(given[0])
+    found = _NEXT_HOP_ADDRESS_PATTERN.fullmatch(given[0])
     if not found or len(given) > 1 or given[0].isdigit():
         return False
     port, transport = found[3] or "", found[1] or transport
     hop = f"sip:{found[2]}{port and f':{port}'}{transport and f';transport={transport}'}"
-    has_more_targets = scope.path.may(BRANCHES) or scope.path.facts_like("failure_route[")
+    has_more_targets = scope.path.kinds_with_fact(
+        FACT_MULTIPLE_BRANCHES
+    ) or scope.path.facts_with_prefix("failure_route[")
     template = "set_outbound_proxy(request, {})" if has_more_targets else SET_DESTINATION
     emit_next_hop(scope, translate_format_string(scope, hop), template)
     return True
@@ -202,7 +248,7 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
 def _emit_timeout_avps(scope: TranslationScope) -> None:
     for parameter, option in TIMEOUT_PARAMETERS.items():
         avp = scope.modparam(parameter)
-        if not avp or not scope.path.has_new_call or scope.script_text.count(avp) < 2:
+        if not avp or not scope.path.has_initial_invite or scope.script_text.count(avp) < 2:
             continue
         seconds = as_int(translate_variable(scope, avp)).text
         if option:
@@ -211,103 +257,123 @@ def _emit_timeout_avps(scope: TranslationScope) -> None:
             scope.emit_line(f"set_dialog_timeout(request, {seconds})")
 
 
-def _used_routes(scope: TranslationScope) -> list[str]:
-    """Return the armed routes that a relay disarms. OpenSIPS keeps its branch route."""
-    kinds = ["failure_route[", *["branch_route["] * (KAMAILIO in scope.constants)]
-    return [key for kind in kinds for key in scope.path.facts_like(kind)]
+def _routes_disarmed_by_relay(scope: TranslationScope) -> list[str]:
+    """Return the routes set by `t_on_failure()` and similar that `t_relay()` resets.
+
+    OpenSIPS keeps its branch route.
+    """
+    kinds = ["failure_route[", *["branch_route["] * (IS_KAMAILIO_KEY in scope.constants)]
+    return [key for kind in kinds for key in scope.path.facts_with_prefix(kind)]
 
 
 def _enter_armed_routes(scope: TranslationScope, kind: str) -> bool:
-    """Record the facts with which the armed routes of a type start; True if one has an effect."""
+    """Record the flow analysis state at the start of the routes set by a `t_on_*()` function.
+
+    `kind` is the route type, such as "failure_route". Return True if any of the routes has an
+    effect.
+    """
     removed = [
-        UNHANDLED,
-        AWAITED,
-        NEW_TARGET,
-        *_used_routes(scope),
-        *[BRANCHES] * (kind != "branch_route"),
+        FACT_UNHANDLED,
+        FACT_RELAY_AWAITED,
+        FACT_TARGET_CHANGED,
+        *_routes_disarmed_by_relay(scope),
+        *[FACT_MULTIPLE_BRANCHES] * (kind != "branch_route"),
     ]
-    if kind == "failure_route" and KAMAILIO not in scope.constants:
+    if kind == "failure_route" and IS_KAMAILIO_KEY not in scope.constants:
         removed += GATEWAY_FACTS[1:]
-    has_effect, state = False, scope.path.changed([RELAYED] * (kind == "failure_route"), removed)
-    for key in scope.path.facts_like(f"{kind}["):
-        scope.record_route_entry(key, state.only(scope.path.may(key)))
+    has_effect, state = (
+        False,
+        scope.path.with_facts([FACT_RELAYED] * (kind == "failure_route"), removed),
+    )
+    for key in scope.path.facts_with_prefix(f"{kind}["):
+        scope.record_route_entry(key, state.restricted_to(scope.path.kinds_with_fact(key)))
         has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
     return has_effect
 
 
-def _convert_arm(scope: TranslationScope, call: Call) -> PythonExpression:
+def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_on_failure("X")`, `t_on_branch("X")` and `t_on_reply("X")`."""
-    kind, name = _ARMING[call.name], argument_text(scope, call)
-    if "$" in name or scope.function.context == REPLY:
-        return reject_call(scope, call, f'assign the function to request.values["{_ARMED[kind]}"]')
+    kind, name = _ROUTE_TYPE_BY_T_ON_FUNCTION[call.name], argument_text(scope, call)
+    if "$" in name or scope.function.context == REPLY_CONTEXT:
+        return reject_call(
+            scope, call, f'assign the function to request.values["{_ARMED_ROUTE_KEYS[kind]}"]'
+        )
     is_defined = bool(name) and (kind, name) in scope.blocks
-    scope.add_facts(*[f"{kind}[{name}]"] * is_defined, removed=scope.path.facts_like(f"{kind}["))
+    scope.add_facts(
+        *[f"{kind}[{name}]"] * is_defined, removed=scope.path.facts_with_prefix(f"{kind}[")
+    )
     if is_defined and scope.route_has_effect(kind, name):
-        scope.get_variable_usage(_ARMED[kind]).value_types.add(kind)
+        scope.get_variable_usage(_ARMED_ROUTE_KEYS[kind]).value_types.add(kind)
         value = scope.names[kind, name]
-    elif scope.is_variable_assigned(_ARMED[kind]):  # it replaces a route that does something
+    elif scope.is_variable_assigned(
+        _ARMED_ROUTE_KEYS[kind]
+    ):  # it replaces a route that does something
         value = "None"
     else:
         return scope.skip(f"{kind}[{name}] does nothing that sipherd needs")
-    scope.emit_line(f'request.values["{_ARMED[kind]}"] = {value}')
+    scope.emit_line(f'request.values["{_ARMED_ROUTE_KEYS[kind]}"] = {value}')
     return TRUE
 
 
 def _convert_t_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
-    name, statement = _ARMED.get(argument_text(scope, call)), scope.statement
+    name, statement = _ARMED_ROUTE_KEYS.get(argument_text(scope, call)), scope.statement
     if name is None:
         return reject_call(scope, call, "unknown type of route")
-    body = [*statement.then, *statement.other] if isinstance(statement, IfStatement) else [None]
+    body = [*statement.then, *statement.else_body] if isinstance(statement, IfStatement) else [None]
     if any(getattr(getattr(each, "value", None), "name", "") != f"t_{name}" for each in body):
         scope.get_variable_usage(name).value_types.add(BOOL)  # even an empty route must be stored
-    return PythonExpression(f'"{name}" in request.values', BOOL, COMPARED)
+    return PythonExpression(f'"{name}" in request.values', BOOL, COMPARISON_PRECEDENCE)
 
 
 def _convert_route_type_test(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `is_reply()`, `t_is_failure_route()` and similar into a constant."""
     scope.skip("the type of the route decides this test")
     if call.name == "is_request":
-        return FALSE if scope.function.context == REPLY else TRUE
+        return FALSE if scope.function.context == REPLY_CONTEXT else TRUE
     return TRUE if scope.function.context in call.name else FALSE
 
 
 def _convert_check_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.skip("sipherd handles retransmissions, CANCEL and ACK before the policy runs")
-    return FALSE if scope.function.context == REQUEST else TRUE
+    return FALSE if scope.function.context == REQUEST_CONTEXT else TRUE
 
 
 def _convert_response_test(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_check_status("486|408")` and the tests for a timeout."""
     context, name = scope.function.context, call.name
-    if context not in (REPLY, FAILURE):
+    if context not in (REPLY_CONTEXT, FAILURE_CONTEXT):
         return reject_call(scope, call, "there is no response at this point")
     if name == "t_check_status":
-        owner = "reply" if context == REPLY else _FAILURE
+        owner = "reply" if context == REPLY_CONTEXT else _FAILURE_RESPONSE_CODE
         return build_status_test(scope, f"{owner}.status", argument_text(scope, call))
-    if context == REPLY:
+    if context == REPLY_CONTEXT:
         return TRUE if name in ("t_any_replied", "t_branch_replied") else FALSE
     if name.endswith("timeout"):
-        text = f"{_FAILURE}.status == 408 and {_FAILURE}.response is None"
-        return PythonExpression(text, BOOL, AND)
+        text = (
+            f"{_FAILURE_RESPONSE_CODE}.status == 408 and {_FAILURE_RESPONSE_CODE}.response is None"
+        )
+        return PythonExpression(text, BOOL, AND_PRECEDENCE)
     if name != "t_local_replied":
-        return PythonExpression(f"{_FAILURE}.had_response", BOOL)
+        return PythonExpression(f"{_FAILURE_RESPONSE_CODE}.had_response", BOOL)
     if argument_text(scope, call) == "last":
-        return PythonExpression(f"{_FAILURE}.response is None", BOOL, COMPARED)
-    return PythonExpression(f"not {_FAILURE}.had_response", BOOL, NEGATED)
+        return PythonExpression(
+            f"{_FAILURE_RESPONSE_CODE}.response is None", BOOL, COMPARISON_PRECEDENCE
+        )
+    return PythonExpression(f"not {_FAILURE_RESPONSE_CODE}.had_response", BOOL, NOT_PRECEDENCE)
 
 
-def _read_response(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+def _read_response(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$rs` and `$rr` of a response, or `$T_reply_code` and `$T_reply_reason`."""
-    is_status = named.base in ("rs", "T_reply_code")
-    if scope.function.context == REPLY:
+    is_status = variable.base in ("rs", "T_reply_code")
+    if scope.function.context == REPLY_CONTEXT:
         return PythonExpression(*(("reply.status", INT) if is_status else ("reply.reason", STR)))
-    if named.base in ("rs", "rr"):
-        return NOTHING
-    if scope.function.context != FAILURE:
-        return scope.report_unsupported(f"${named.base}", "there is no response at this point")
+    if variable.base in ("rs", "rr"):
+        return NONE_LITERAL
+    if scope.function.context != FAILURE_CONTEXT:
+        return scope.report_unsupported(f"${variable.base}", "there is no response at this point")
     if is_status:
-        return PythonExpression(f"{_FAILURE}.status", INT)
-    return PythonExpression(f'getattr({_FAILURE}.response, "reason", None)', OPTIONAL)
+        return PythonExpression(f"{_FAILURE_RESPONSE_CODE}.status", INT)
+    return PythonExpression(f'getattr({_FAILURE_RESPONSE_CODE}.response, "reason", None)', OPTIONAL)
 
 
 def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -323,9 +389,11 @@ def _convert_t_set_fr(scope: TranslationScope, call: Call) -> PythonExpression:
     return TRUE
 
 
-def _assign_timeout(scope: TranslationScope, named: ParsedVariable, code: PythonExpression) -> None:
+def _assign_timeout(
+    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
+) -> None:
     """Translate OpenSIPS' `$T_fr_inv_timeout = seconds` and `$T_fr_timeout = seconds`."""
-    option = "timeout" if "inv" in named.base else "response_timeout"
+    option = "timeout" if "inv" in variable.base else "response_timeout"
     emit_relay_option(scope, option, as_int(code).text)
 
 
@@ -341,11 +409,13 @@ def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpres
 
 def _convert_next_contacts(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.skip("relay() tries all contacts in the order of their q values")
-    return FALSE if scope.function.context == FAILURE else TRUE
+    return FALSE if scope.function.context == FAILURE_CONTEXT else TRUE
 
 
 def _convert_uac_auth(scope: TranslationScope, call: Call) -> PythonExpression:
-    scope.add_report_note("set the gateway's username and password in sipherd.toml", CALLS)
+    scope.add_report_note(
+        "set the gateway's username and password in sipherd.toml", SEVERITY_ROUTING
+    )
     return FALSE
 
 
@@ -362,12 +432,12 @@ def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpressi
     fields = set(re.findall(r"\$uac_req\((\w+)\)\s*=[^=]", scope.script_text)) - {"all"}
     if not {"method", "ruri"} <= fields or fields & {"auser", "apasswd", "evroute"}:
         return reject_call(scope, call, "use request.send_request(), or a gateway with a password")
-    for name in sorted(fields - {"method", "ruri", *_REQUEST_FIELDS}):
+    for name in sorted(fields - {"method", "ruri", *_UAC_REQ_FIELDS}):
         text = f"{format_expression(call)}: $uac_req({name}) is not converted"
-        scope.add_report_note(text, CALLS if name == "ouri" else COMFORT)
-    values = {name: f"$uac_req({name})" for name in ("method", "ruri", *_REQUEST_FIELDS)}
+        scope.add_report_note(text, SEVERITY_ROUTING if name == "ouri" else SEVERITY_MINOR)
+    values = {name: f"$uac_req({name})" for name in ("method", "ruri", *_UAC_REQ_FIELDS)}
     given = [
-        _REQUEST_FIELDS.get(name, "{}").format(as_str(translate_variable(scope, variable)).text)
+        _UAC_REQ_FIELDS.get(name, "{}").format(as_str(translate_variable(scope, variable)).text)
         for name, variable in values.items()
         if name in fields
     ]
@@ -375,14 +445,14 @@ def _convert_send_request(scope: TranslationScope, call: Call) -> PythonExpressi
     return TRUE
 
 
-_REQUEST_FIELDS: Final = {
+_UAC_REQ_FIELDS: Final = {
     "hdrs": "headers=header_pairs({})",
     "body": "body={}",
     "furi": "from_uri={} or None",
 }
 HANDLERS: Final[dict[str, Handler]] = {
     "relay": convert_relay,
-    "arm": _convert_arm,
+    "arm": _convert_t_on_route,
     "t_is_set": _convert_t_is_set,
     "route_type": _convert_route_type_test,
     "check_transaction": _convert_check_transaction,

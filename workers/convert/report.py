@@ -6,11 +6,15 @@ import re
 from itertools import groupby
 from typing import Final, NamedTuple
 
-from workers.convert.mappings import CALLS, COMFORT, SEVERITIES
+from workers.convert.mappings import SEVERITIES, SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.reading import SourceLine
 
-CARRIED, NOTHING_TO_DO, DECIDE = "carried over", "nothing to do", "to decide"
-CONTINUED: Final = "continued"  # a later line of a block that is reported on its first line
+VERDICT_CONVERTED, NOTHING_TO_DO, VERDICT_NEEDS_DECISION = (
+    "carried over",
+    "nothing to do",
+    "to decide",
+)
+VERDICT_CONTINUED: Final = "continued"  # a later line of a block that is reported on its first line
 GENERAL_DIFFERENCES: Final = (
     "This report omits the differences in docs/migrate.md#differences-in-every-converted-script."
 )
@@ -25,7 +29,7 @@ class ReportEntry(NamedTuple):
 
     verdict: str
     explanation: str
-    severity: str = CALLS
+    severity: str = SEVERITY_ROUTING
 
 
 class ReportCollector:
@@ -37,17 +41,17 @@ class ReportCollector:
 
     def __init__(self, lines: list[SourceLine]) -> None:
         self.lines = lines
-        self.marks: list[tuple[int, int, ReportEntry]] = []
+        self.verdict_ranges: list[tuple[int, int, ReportEntry]] = []
         self.overrides: list[tuple[int, int, ReportEntry]] = []
 
     def record_verdict(
-        self, first: int, last: int, verdict: str, text: str, cost: str = CALLS
+        self, first: int, last: int, verdict: str, text: str, cost: str = SEVERITY_ROUTING
     ) -> None:
         """Record for the report how the script lines with indexes `first` to `last` were converted.
 
         `text` explains the verdict, and `cost` is its severity.
         """
-        self.marks.append((first, last, ReportEntry(verdict, text, cost)))
+        self.verdict_ranges.append((first, last, ReportEntry(verdict, text, cost)))
 
     def override_verdict(
         self, first: int, last: int, text: str, verdict: str = NOTHING_TO_DO
@@ -62,10 +66,10 @@ class ReportCollector:
         entry with the narrowest line range.
         """
         found: list[list[ReportEntry]] = [[] for _ in self.lines]
-        for first, last, entry in sorted(self.marks, key=lambda mark: mark[0] - mark[1]):
+        for first, last, entry in sorted(self.verdict_ranges, key=lambda mark: mark[0] - mark[1]):
             for row in range(first, last + 1):
-                has_decision = found[row] and found[row][0].verdict == DECIDE
-                if entry.verdict == DECIDE:
+                has_decision = found[row] and found[row][0].verdict == VERDICT_NEEDS_DECISION
+                if entry.verdict == VERDICT_NEEDS_DECISION:
                     if row == first:  # report a multi-line statement only once
                         found[row] = [*(found[row] if has_decision else []), entry]
                 elif not has_decision:
@@ -90,11 +94,16 @@ class LineReport(NamedTuple):
     entry: ReportEntry
 
 
-def summarize_verdicts(told: list[LineReport], has_gaps: bool) -> str:
-    """Say whether the conversion is complete. With `has_gaps` it is not, whatever `told` says."""
-    severities = [each.entry.severity for each in told if each.entry.verdict == DECIDE]
+def summarize_verdicts(line_reports: list[LineReport], has_gaps: bool) -> str:
+    """Return the report's summary sentence, which says whether the conversion is complete.
+
+    It is incomplete if important lines need a decision, or if `has_gaps` is True.
+    """
+    severities = [
+        each.entry.severity for each in line_reports if each.entry.verdict == VERDICT_NEEDS_DECISION
+    ]
     lines = f"{len(severities)} line{'s' * (len(severities) != 1)}"
-    if has_gaps or any(each != COMFORT for each in severities):
+    if has_gaps or any(each != SEVERITY_MINOR for each in severities):
         return "The conversion is NOT complete" + (f": {lines} to decide" if severities else "")
     if severities:
         return f"The conversion is complete, except for minor differences on {lines}"
@@ -102,25 +111,27 @@ def summarize_verdicts(told: list[LineReport], has_gaps: bool) -> str:
 
 
 # A password in a URL, or the value of a parameter that holds one.
-_SECRET: Final = re.compile(
+_PASSWORD_PATTERN: Final = re.compile(
     r"((?::[\w.-]+|//[\w.-]*):)[^@\s\"',)]+(?=@)"
     r"|(?i:((?:passw(?:or)?d|secret|credential|_key|_pw)\"?\s*[, ]\s*\"))[^\"\n]+"
 )
 
 
-def format_report(told: list[LineReport], summary: str, remarks: list[str]) -> str:
+def format_report(line_reports: list[LineReport], summary: str, remarks: list[str]) -> str:
     """Return the text of the conversion report, convert.txt.
 
     The lines that need a decision by the operator come first, the most severe at the top.
     """
     out = [f"{summary}.", *remarks, GENERAL_DIFFERENCES]
     for severity in SEVERITIES:
-        found = [each for each in told if each.entry[::2] == (DECIDE, severity)]
+        found = [
+            each for each in line_reports if each.entry[::2] == (VERDICT_NEEDS_DECISION, severity)
+        ]
         out += ["", f"For you to decide: {SEVERITY_HEADINGS[severity]}", ""] if found else []
         for line, entry in found:
             out += [f"  {line.location}  {entry.explanation}", f"      {line.text.strip()}"]
     by_reason: dict[str, list[str]] = {}
-    for line, entry in told:
+    for line, entry in line_reports:
         if entry.verdict == NOTHING_TO_DO and line.text.strip():
             quoted = f"      {line.location}  {line.text.strip()}"
             by_reason.setdefault(entry.explanation, []).append(quoted)
@@ -128,9 +139,9 @@ def format_report(told: list[LineReport], summary: str, remarks: list[str]) -> s
     for reason, quotes in by_reason.items():
         out += [f"  {reason}", *quotes]
     out += ["", "Carried over:", ""]
-    for (entry, _), rows in groupby(told, key=lambda each: (each.entry, each.line.file)):
+    for (entry, _), rows in groupby(line_reports, key=lambda each: (each.entry, each.line.file)):
         first, *others = (each.line for each in rows)
-        if entry.verdict == CARRIED:
+        if entry.verdict == VERDICT_CONVERTED:
             upto = f"-{others[-1].number}" if others else ""
             out.append(f"  {first.location}{upto}  {entry.explanation}")
-    return _SECRET.sub(r"\1\2***", "\n".join([*out, ""]))
+    return _PASSWORD_PATTERN.sub(r"\1\2***", "\n".join([*out, ""]))

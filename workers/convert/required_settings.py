@@ -6,38 +6,51 @@ import re
 from collections.abc import Mapping
 
 from proxy.storage.modes import NO_DB, NONE
-from workers.convert.scope import BY_PRIORITY, BY_WEIGHT
-from workers.convert.setting_converters import LOCAL, TRANSPORTS, DispatcherEntry
+from workers.convert.scope import DISPATCH_BY_PRIORITY, DISPATCH_BY_WEIGHT
+from workers.convert.setting_converters import LOOPBACK_ADDRESS, TRANSPORTS, DispatcherEntry
 from workers.convert.settings import SettingsBuilder, Value
 
-INACTIVE, DISABLED, PROBED = 1, 4, 8  # flags of dispatcher.list
+DISPATCHER_FLAG_INACTIVE, DISPATCHER_FLAG_DISABLED, DISPATCHER_FLAG_PROBING = (
+    1,
+    4,
+    8,
+)  # flags of dispatcher.list
 
 
 def add_required_settings(
-    made: SettingsBuilder, policy: str, notes: Mapping[str, str]
+    builder: SettingsBuilder, policy: str, notes: Mapping[str, str]
 ) -> list[str]:
     """Add the settings without which the policy cannot run. Return remarks for the report."""
-    if made.is_kamailio and "listen" not in made.values and made.values.get("disable_tcp") != "1":
-        made.append_to_list_setting("listen", "tcp", f"{LOCAL}:{made.default_port('tcp')}")
-    if not made.get_setting("listen", "udp"):
-        others = [*made.get_list_setting("listen", "tcp"), *made.get_list_setting("listen", "ws")]
-        host = others[0].partition("=")[0].rpartition(":")[0] if others else LOCAL
-        made.append_to_list_setting("listen", "udp", f"{host}:{made.default_port('udp')}")
-    _advertise(made)
-    _defer_tls_listeners(made)
-    made.set_setting("[routing] script", "routing.py")
-    _order_expires(made)
-    if not made.get_setting("registrar", "short_expires"):
-        made.set_setting("[registrar] short_expires", "raise", "same as the original server")
-    made.set_setting("[registrar] expires_jitter", 0.0, "same as the original server")
+    if (
+        builder.is_kamailio
+        and "listen" not in builder.values
+        and builder.values.get("disable_tcp") != "1"
+    ):
+        builder.append_to_list_setting(
+            "listen", "tcp", f"{LOOPBACK_ADDRESS}:{builder.default_port('tcp')}"
+        )
+    if not builder.get_setting("listen", "udp"):
+        others = [
+            *builder.get_list_setting("listen", "tcp"),
+            *builder.get_list_setting("listen", "ws"),
+        ]
+        host = others[0].partition("=")[0].rpartition(":")[0] if others else LOOPBACK_ADDRESS
+        builder.append_to_list_setting("listen", "udp", f"{host}:{builder.default_port('udp')}")
+    _apply_advertised_address(builder)
+    _defer_tls_listeners(builder)
+    builder.set_setting("[routing] script", "routing.py")
+    _make_expires_consistent(builder)
+    if not builder.get_setting("registrar", "short_expires"):
+        builder.set_setting("[registrar] short_expires", "raise", "same as the original server")
+    builder.set_setting("[registrar] expires_jitter", 0.0, "same as the original server")
     for name, value in notes.items():
         if re.fullmatch(r"\[[\w.-]+\] \w+", name):  # a setting that a function needs
-            made.set_from_toml(f"{name} = {value}")
-    _add_table_sets(made, policy)
-    if BY_PRIORITY in notes and "dispatcher" in made.gateways:
-        made.gateways["dispatcher"]["order"] = "listed"  # the rows are sorted by priority
-    _add_dispatcher_list_sets(made, policy, notes)
-    _add_sql_beside_redis(made)
+            builder.set_from_toml(f"{name} = {value}")
+    _add_database_gateway_sets(builder, policy)
+    if DISPATCH_BY_PRIORITY in notes and "dispatcher" in builder.gateways:
+        builder.gateways["dispatcher"]["order"] = "listed"  # the rows are sorted by priority
+    _add_dispatcher_list_sets(builder, policy, notes)
+    _add_sql_beside_redis(builder)
     uses = {
         "auth": r"\.(?:authorize|challenge)\(",
         "lookups": r"\.http_(?:get|post)\(",
@@ -46,23 +59,23 @@ def add_required_settings(
     }
     for section, pattern in uses.items():
         if re.search(pattern, policy):
-            made.set_setting(f"[{section}] enabled", True)
+            builder.set_setting(f"[{section}] enabled", True)
     for name in dict.fromkeys(re.findall(r'\.count\("([^"]+)"', policy)):
-        made.append_to_list_setting("metrics", "counters", name)
-    if made.get_setting("dialog", "cdr_tables"):
-        made.set_setting("[dialog] cdr_file", "calls.jsonl", "the tables are filled from it")
-    if made.get_setting("dialog", "cdr_file"):
-        made.set_setting("[dialog] enabled", True)
-    _track_only_created_dialogs(made, policy)
+        builder.append_to_list_setting("metrics", "counters", name)
+    if builder.get_setting("dialog", "cdr_tables"):
+        builder.set_setting("[dialog] cdr_file", "calls.jsonl", "the tables are filled from it")
+    if builder.get_setting("dialog", "cdr_file"):
+        builder.set_setting("[dialog] enabled", True)
+    _track_only_created_dialogs(builder, policy)
     for name, value in re.findall(r"\.(?:join|leave)_profile\(\"([\w.-]+)\"(, )?", policy):
         key = "profiles" if value else "profiles_no_value"
         known = [
-            *made.get_list_setting("dialog", "profiles"),
-            *made.get_list_setting("dialog", "profiles_no_value"),
+            *builder.get_list_setting("dialog", "profiles"),
+            *builder.get_list_setting("dialog", "profiles_no_value"),
         ]
         if name not in known:
-            made.append_to_list_setting("dialog", key, name)
-    return _avoid_kamailio_tables(made) if made.is_kamailio else []
+            builder.append_to_list_setting("dialog", key, name)
+    return _avoid_kamailio_tables(builder) if builder.is_kamailio else []
 
 
 def _track_only_created_dialogs(made: SettingsBuilder, policy: str) -> None:
@@ -73,111 +86,122 @@ def _track_only_created_dialogs(made: SettingsBuilder, policy: str) -> None:
         made.set_setting("[dialog] automatic", False, "the script decides which calls are tracked")
 
 
-def _order_expires(made: SettingsBuilder) -> None:
+def _make_expires_consistent(builder: SettingsBuilder) -> None:
     """Adjust the registrar's expiry settings so that min <= default <= max."""
     given = {
-        name: made.get_setting("registrar", f"{name}_expires") for name in ("min", "default", "max")
+        name: builder.get_setting("registrar", f"{name}_expires")
+        for name in ("min", "default", "max")
     }
     least = 60 if given["min"] is None else int(str(given["min"]))
     most = max(int(str(given["max"] or 7200)), least)
     usual = min(max(int(str(given["default"] or 3600)), least), most)
     for name, value, default in (("default", usual, 3600), ("max", most, 7200)):
         if value != (given[name] or default):
-            made.set_setting(f"[registrar] {name}_expires", value)
+            builder.set_setting(f"[registrar] {name}_expires", value)
 
 
-def _advertise(made: SettingsBuilder) -> None:
+def _apply_advertised_address(builder: SettingsBuilder) -> None:
     """Apply the script's global `advertised_address` to the converted listeners.
 
     It is added to each listener of the same IP version that has no advertised address of its own.
     """
-    for host in made.advertised_hosts:
+    for host in builder.advertised_hosts:
         for kind in TRANSPORTS:
-            listed = made.get_list_setting("listen", kind)
+            listed = builder.get_list_setting("listen", kind)
             for at, each in enumerate(listed):
                 if "=" not in each and ("[" in each) == ("[" in host):
-                    port = made.values.get("advertised_port", each.rpartition(":")[2])
+                    port = builder.values.get("advertised_port", each.rpartition(":")[2])
                     listed[at] = f"{each}={host}:{port}"
 
 
-def _defer_tls_listeners(made: SettingsBuilder) -> None:
+def _defer_tls_listeners(builder: SettingsBuilder) -> None:
     """Comment out the TLS and WSS listeners if no certificate was found."""
-    if made.get_setting("tls", "certificate"):
+    if builder.get_setting("tls", "certificate"):
         return
-    made.sections.pop("tls", None)
+    builder.sections.pop("tls", None)
     for kind in ("tls", "wss"):
-        if kept := made.sections.get("listen", {}).pop(kind, None):
-            made.pending_tls_listeners[kind] = kept.value
+        if kept := builder.sections.get("listen", {}).pop(kind, None):
+            builder.pending_tls_listeners[kind] = kept.value
 
 
-def _set_options(made: SettingsBuilder, probe_parameter: str) -> dict[str, Value]:
+def _gateway_set_options(builder: SettingsBuilder, probe_parameter: str) -> dict[str, Value]:
     """Return the ping interval and the response timeout that apply to a module's gateways."""
     options: dict[str, Value] = {}
-    if (probe := made.values.get(probe_parameter, "")).isdecimal():
+    if (probe := builder.values.get(probe_parameter, "")).isdecimal():
         options["probe"] = min(int(probe), 86_400)
-    if timeout := made.get_setting("resolver", "failover_seconds"):
+    if timeout := builder.get_setting("resolver", "failover_seconds"):
         options["silence"] = timeout
     return options
 
 
-def _add_table_sets(made: SettingsBuilder, policy: str) -> None:
+def _add_database_gateway_sets(builder: SettingsBuilder, policy: str) -> None:
     """Add the database gateway sets that the policy uses; only drouting changes the URI."""
     for mark, table, probe in (
         ('"dispatcher:', "dispatcher", "dispatcher.ds_ping_interval"),
         ('"load_balancer:', "load_balancer", "load_balancer.probing_interval"),
         ("request.routes(", "dr_gateways", "drouting.probing_interval"),
     ):
-        if mark in policy or (f'"{table}"' in policy and not made.listed_gateways):
-            made.gateways[table] = {"table": table, **_set_options(made, probe)}
-            made.gateways[table] |= {} if table == "dr_gateways" else {"keep_uri": True}
-    if "load_balancer" in made.gateways:
-        made.gateways["load_balancer"]["order"] = "free"
-        made.set_setting("[dialog] enabled", True)
-    if made.gateways and not made.get_setting("storage", "urls"):
+        if mark in policy or (f'"{table}"' in policy and not builder.dispatcher_list_gateways):
+            builder.gateways[table] = {"table": table, **_gateway_set_options(builder, probe)}
+            builder.gateways[table] |= {} if table == "dr_gateways" else {"keep_uri": True}
+    if "load_balancer" in builder.gateways:
+        builder.gateways["load_balancer"]["order"] = "free"
+        builder.set_setting("[dialog] enabled", True)
+    if builder.gateways and not builder.get_setting("storage", "urls"):
         note = "create its tables with `sipherd db create`"
-        made.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db", note)
+        builder.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db", note)
 
 
-def _add_dispatcher_list_sets(made: SettingsBuilder, policy: str, notes: Mapping[str, str]) -> None:
+def _add_dispatcher_list_sets(
+    builder: SettingsBuilder, policy: str, notes: Mapping[str, str]
+) -> None:
     """Add the sets from dispatcher.list, with priorities or weights if the algorithm uses them."""
     used: dict[str, list[DispatcherEntry]] = {
         number: [] for number in re.findall(r'"dispatcher-([\w-]+)"', policy)
     }
-    for number, rows in (used | made.listed_gateways).items():
+    for number, rows in (used | builder.dispatcher_list_gateways).items():
         name = f"dispatcher-{number}"
-        made.gateways[name] = {
+        builder.gateways[name] = {
             "keep_uri": True,
-            **_set_options(made, "dispatcher.ds_ping_interval"),
+            **_gateway_set_options(builder, "dispatcher.ds_ping_interval"),
         }
         # in dispatcher.list the highest priority comes first
         ranks = sorted({row.priority for row in rows}, reverse=True)
         for at, row in enumerate(rows, 1):
             member: dict[str, Value] = {"uri": row.uri}
-            if row.flags & DISABLED or row.flags & (INACTIVE | PROBED) == INACTIVE:
+            if (
+                row.flags & DISPATCHER_FLAG_DISABLED
+                or row.flags & (DISPATCHER_FLAG_INACTIVE | DISPATCHER_FLAG_PROBING)
+                == DISPATCHER_FLAG_INACTIVE
+            ):
                 member["enabled"] = False
-            if BY_PRIORITY in notes:
+            if DISPATCH_BY_PRIORITY in notes:
                 member["priority"] = ranks.index(row.priority) + 1
             weight = re.search(r"\br?weight=(\d+)", row.attributes)
-            if BY_WEIGHT in notes and weight:
+            if DISPATCH_BY_WEIGHT in notes and weight:
                 member["weight"] = int(weight[1])
             member |= {"attrs": row.attributes} if row.attributes else {}
-            made.members.setdefault(name, {})[f"gateway-{number}-{at}"] = member
+            builder.gateway_members.setdefault(name, {})[f"gateway-{number}-{at}"] = member
 
 
-def _avoid_kamailio_tables(made: SettingsBuilder) -> list[str]:
+def _avoid_kamailio_tables(builder: SettingsBuilder) -> list[str]:
     """Turn off database storage of registrations and dialogs for a converted Kamailio script.
 
     sipherd would otherwise write to Kamailio's `location` and `dialog` tables. Return a remark for
     the report for each setting changed.
     """
-    uses_redis = any(url.startswith("redis") for url in made.get_list_setting("storage", "urls"))
+    uses_redis = any(url.startswith("redis") for url in builder.get_list_setting("storage", "urls"))
     remarks = []
     for section, key, off, table in (
         ("storage", "mode", NO_DB, "location"),
         ("dialog", "db_mode", NONE, "dialog"),
     ):
-        if made.get_setting(section, key) not in (None, off) and not (uses_redis and key == "mode"):
-            made.set_setting(f"[{section}] {key}", off, f"Kamailio's table {table} is not written")
+        if builder.get_setting(section, key) not in (None, off) and not (
+            uses_redis and key == "mode"
+        ):
+            builder.set_setting(
+                f"[{section}] {key}", off, f"Kamailio's table {table} is not written"
+            )
             remarks.append(
                 f"Kamailio's table {table} is not written, so [{section}] {key} is {off}: "
                 "see docs/migrate.md#kamailios-database."
@@ -185,11 +209,11 @@ def _avoid_kamailio_tables(made: SettingsBuilder) -> list[str]:
     return remarks
 
 
-def _add_sql_beside_redis(made: SettingsBuilder) -> None:
+def _add_sql_beside_redis(builder: SettingsBuilder) -> None:
     """Add an SQLite database to the settings if the only configured storage is Redis.
 
     Redis only stores registrations, so everything else needs an SQL database.
     """
-    urls = made.get_list_setting("storage", "urls")
+    urls = builder.get_list_setting("storage", "urls")
     if urls and all(each.startswith("redis") for each in urls):
-        made.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db")
+        builder.append_to_list_setting("storage", "urls", "sqlite:///sipherd.db")

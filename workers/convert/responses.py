@@ -14,7 +14,7 @@ from workers.convert.arguments import (
 )
 from workers.convert.code import (
     BOOL,
-    NEGATED,
+    NOT_PRECEDENCE,
     TRUE,
     PythonExpression,
     as_int,
@@ -24,22 +24,28 @@ from workers.convert.code import (
     logical_and,
     str_literal,
 )
-from workers.convert.flow_state import REJECTED, REPLY_HEADERS, UNHANDLED
+from workers.convert.flow_state import FACT_AUTH_REJECTED, FACT_REPLY_HEADERS_ADDED, FACT_UNHANDLED
 from workers.convert.grammar import Call, format_expression
 from workers.convert.identity import report_rejected_request
 from workers.convert.layout import IfNode, LineNode
-from workers.convert.mappings import CALLS, COMFORT
+from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.matching import build_method_test
 from workers.convert.messages import translate_header_lines
-from workers.convert.scope import BRANCH, KAMAILIO, REPLY, REQUEST, TranslationScope
+from workers.convert.scope import (
+    BRANCH_CONTEXT,
+    IS_KAMAILIO_KEY,
+    REPLY_CONTEXT,
+    REQUEST_CONTEXT,
+    TranslationScope,
+)
 from workers.convert.variables import translate_format_string
 
-_HEADERS: Final = 'request.values.get("reply_headers", [])'
+_REPLY_HEADERS_CODE: Final = 'request.values.get("reply_headers", [])'
 
 
 def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `sl_send_reply(404, "Not here")` and similar."""
-    if scope.function.context in (REPLY, BRANCH):
+    if scope.function.context in (REPLY_CONTEXT, BRANCH_CONTEXT):
         return reject_call(scope, call, f"a {scope.function.context} route cannot respond here")
     status = as_int(translate_argument(scope, call.arguments[0]))
     number = constant_number(status)
@@ -47,33 +53,33 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         return reject_call(scope, call, "this is not a status code")
     if number == 100:
         return scope.skip("sipherd sends 100 Trying by itself")
-    if scope.path.may(REJECTED):
+    if scope.path.kinds_with_fact(FACT_AUTH_REJECTED):
         text = f"{format_expression(call)}: authorize() has already sent 401, 407 or 403"
-        scope.add_report_note(text, COMFORT)
-        scope.add_facts(removed=[REJECTED])
-        if not scope.path.may(UNHANDLED):
+        scope.add_report_note(text, SEVERITY_MINOR)
+        scope.add_facts(removed=[FACT_AUTH_REJECTED])
+        if not scope.path.kinds_with_fact(FACT_UNHANDLED):
             return TRUE
     given = [status.text]
     text = argument_text(scope, call, 1)
     reason = as_str(translate_format_string(scope, text))
-    if call.name == "t_reply" and KAMAILIO in scope.constants and not text.startswith("$"):
+    if call.name == "t_reply" and IS_KAMAILIO_KEY in scope.constants and not text.startswith("$"):
         reason = str_literal(text)  # it takes a variable or a constant, but no mixture
     if text and not (number and constant_value(reason) == reason_phrase(number).decode()):
         given.append(reason.text)
-    headers = [_HEADERS] if scope.path.may(REPLY_HEADERS) else []
+    headers = [_REPLY_HEADERS_CODE] if scope.path.kinds_with_fact(FACT_REPLY_HEADERS_ADDED) else []
     if number is None or 300 <= number < 400:
         headers.append(f"redirect_contacts(request, {status.text})")
     given += [f"headers={' + '.join(headers)}"] if headers else []
     given += [f"body={text_argument(scope, call, 2).text}"] if call.name.endswith("body") else []
     scope.emit_line(f"request.reply({', '.join(given)})")
     if number and number >= 200:
-        scope.add_facts(removed=[UNHANDLED])
+        scope.add_facts(removed=[FACT_UNHANDLED])
     return TRUE
 
 
 def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `options_reply()`, which only responds to an OPTIONS request without a user."""
-    has_no_user = PythonExpression("not request.uri.user", BOOL, NEGATED)
+    has_no_user = PythonExpression("not request.uri.user", BOOL, NOT_PRECEDENCE)
     test = logical_and(build_method_test(scope, {"OPTIONS"}), has_no_user)
     headers = '{"Accept": "*/*", "Accept-Encoding": "", "Accept-Language": "en"}'
     scope.emit_guarded(test, f"request.reply(200, headers={headers})")
@@ -81,10 +87,10 @@ def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_reply_error(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.function.context != REQUEST or not scope.path.may(UNHANDLED):
+    if scope.function.context != REQUEST_CONTEXT or not scope.path.kinds_with_fact(FACT_UNHANDLED):
         return scope.skip("relay() and save() send their own error responses")
     scope.emit_line("request.reply(500)")
-    scope.add_facts(removed=[UNHANDLED])
+    scope.add_facts(removed=[FACT_UNHANDLED])
     return TRUE
 
 
@@ -95,12 +101,12 @@ def _convert_append_to_reply(scope: TranslationScope, call: Call) -> PythonExpre
         return lines
     pairs = lines if isinstance(lines, str) else f"[{', '.join(f'({each})' for each in lines)}]"
     scope.emit_line(f'request.values.setdefault("reply_headers", []).extend({pairs})')
-    scope.add_facts(REPLY_HEADERS)
+    scope.add_facts(FACT_REPLY_HEADERS_ADDED)
     return TRUE
 
 
 def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.function.context != REPLY:
+    if scope.function.context != REPLY_CONTEXT:
         return reject_call(scope, call, "only an on_reply handler can change a response")
     status = as_int(translate_argument(scope, call.arguments[0])).text
     scope.emit_line(f"reply.change_status({status}, {text_argument(scope, call, 1).text})")
@@ -113,21 +119,23 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
     is_silent = (
         "no-reply" in flags or ("r" in flags and "-" not in flags) or flags.endswith(tuple("2367"))
     )
-    if scope.function.context != REQUEST or is_silent:
+    if scope.function.context != REQUEST_CONTEXT or is_silent:
         return reject_call(scope, call, "this mid-registrar feature is not supported")
-    if scope.path.may(REPLY_HEADERS):
-        scope.add_report_note("save() responds without the headers from append_to_reply()", CALLS)
+    if scope.path.kinds_with_fact(FACT_REPLY_HEADERS_ADDED):
+        scope.add_report_note(
+            "save() responds without the headers from append_to_reply()", SEVERITY_ROUTING
+        )
     report_rejected_request(scope)
-    scope.add_facts(removed=[UNHANDLED])
+    scope.add_facts(removed=[FACT_UNHANDLED])
     return PythonExpression("request.save()", BOOL)
 
 
 def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpression:
     text = "handle_subscribe(): sipherd serves BLF only, and rejects other events with 489"
-    scope.add_report_note(text, COMFORT)
-    is_other = PythonExpression("not await request.accept_subscription()", BOOL, NEGATED)
+    scope.add_report_note(text, SEVERITY_MINOR)
+    is_other = PythonExpression("not await request.accept_subscription()", BOOL, NOT_PRECEDENCE)
     scope.nodes.append(IfNode(is_other, [LineNode("request.reply(489)")], []))
-    scope.add_facts(removed=[UNHANDLED])
+    scope.add_facts(removed=[FACT_UNHANDLED])
     return TRUE
 
 

@@ -8,12 +8,14 @@ from typing import Final
 
 from workers.convert import policy_runtime, value_runtime
 
-HELPERS: Final = {
+HELPER_SOURCES: Final = {
     name: "\n" + re.sub(r"  # type: .*", "", inspect.getsource(getattr(module, name)))
     for module in (policy_runtime, value_runtime)
     for name in module.__all__
 }
-_MODULES: Final = "base64 functools hashlib ipaddress json os random re time urllib.parse uuid"
-IMPORTS: Final = {name.partition(".")[0]: f"import {name}" for name in _MODULES.split()} | {
-    "Any": "from typing import Any"
-}
+_IMPORTABLE_MODULES: Final = (
+    "base64 functools hashlib ipaddress json os random re time urllib.parse uuid"
+)
+IMPORTS: Final = {
+    name.partition(".")[0]: f"import {name}" for name in _IMPORTABLE_MODULES.split()
+} | {"Any": "from typing import Any"}

@@ -13,7 +13,12 @@ from proxy.sip.patching import build_ack, build_cancel
 from workers.testing.policy_kit import credentials
 
 PASSWORD: Final = "secret"
-PHONES: Final = {"alice": "10.77.0.1", "bob": "10.77.0.2", "eve": "10.77.0.9", "probe": "10.77.0.8"}
+PHONE_HOSTS: Final = {
+    "alice": "10.77.0.1",
+    "bob": "10.77.0.2",
+    "eve": "10.77.0.9",
+    "probe": "10.77.0.8",
+}
 PORT: Final = 5060
 MAX_STEPS: Final = 60  # ends a scenario in which the server retries for ever
 SDP: Final = (
@@ -30,7 +35,7 @@ class Flow(NamedTuple):
     server: tuple[str, int]
 
 
-class Captured(NamedTuple):
+class CapturedMessage(NamedTuple):
     """A message that the server sent, and how many seconds after the start of the step."""
 
     flow: Flow
@@ -46,7 +51,7 @@ class ScenarioNetwork(Protocol):
     def send(self, flow: Flow, data: bytes) -> None:
         """Send a message to the server."""
 
-    def receive(self, wait_s: float) -> list[Captured]:
+    def receive(self, wait_s: float) -> list[CapturedMessage]:
         """Return what the server has sent, waiting up to `wait_s` for the first message."""
 
 
@@ -72,7 +77,7 @@ class Scenario(NamedTuple):
     password: str = PASSWORD
 
 
-Step = tuple[str, list[Captured]]  # what a peer sent, and what the server sent as a result
+Step = tuple[str, list[CapturedMessage]]  # what a peer sent, and what the server sent as a result
 
 
 def _build_message(lines: list[str], replacements: Sequence[str], body: str) -> bytes:
@@ -84,7 +89,7 @@ def _build_message(lines: list[str], replacements: Sequence[str], body: str) -> 
     return "\r\n".join([*lines, f"Content-Length: {len(body.encode())}", "", body]).encode()
 
 
-def _header(message: Message, name: str) -> str:
+def _header_value(message: Message, name: str) -> str:
     return b", ".join(message.named(name.encode())).decode("utf-8", "replace")
 
 
@@ -96,16 +101,21 @@ class ScenarioPlayer:
         self.domain = domain
         self.label = label  # makes Call-IDs and branches unique among players
         self.number = 0
-        self.seen: set[tuple[Flow, bytes]] = set()
-        self.past_calls: set[bytes] = set()
+        self.seen_messages: set[tuple[Flow, bytes]] = set()
+        self.past_call_ids: set[bytes] = set()
 
     def play(self, scenario: Scenario) -> list[Step]:
         """Play a scenario until no peer has anything left to send, and return its steps."""
         self.scenario, self.number, self.cseq = scenario, self.number + 1, 0
-        self.flow = Flow(scenario.transport, (PHONES[scenario.caller], PORT), self.network.server)
+        self.flow = Flow(
+            scenario.transport, (PHONE_HOSTS[scenario.caller], PORT), self.network.server
+        )
         self.queue: deque[tuple[str, Flow, bytes]] = deque()
-        self.branches: dict[bytes, Captured | None] = {}  # by Via branch; None once it is final
-        self.answer: tuple[Captured, Message] | None = None  # the first INVITE to get 2xx, and that
+        self.branches: dict[
+            bytes, CapturedMessage | None
+        ] = {}  # by Via branch; None once it is final
+        # the first INVITE to get 2xx, and that
+        self.answer: tuple[CapturedMessage, Message] | None = None
         self.in_dialog: list[str] = []
         self.is_pending = True
         self._send_initial_request()
@@ -123,17 +133,19 @@ class ScenarioPlayer:
             for each in found:
                 message = parse(each.data)
                 (self._on_request if message.is_request else self._on_response)(each, message)
-        self.past_calls |= {parse(data).call_id for _, data in self.seen}
+        self.past_call_ids |= {parse(data).call_id for _, data in self.seen_messages}
         return steps
 
-    def _receive(self, wait_s: float) -> list[Captured]:
+    def _receive(self, wait_s: float) -> list[CapturedMessage]:
         """Return new messages, except 100 Trying and those of earlier scenarios."""
-        found: list[Captured] = []
+        found: list[CapturedMessage] = []
         waited_s = 0.0
         while not found and waited_s <= wait_s and (got := self.network.receive(wait_s - waited_s)):
             for each in got:
-                is_old = each[:2] in self.seen or parse(each.data).call_id in self.past_calls
-                self.seen.add(each[:2])
+                is_old = (
+                    each[:2] in self.seen_messages or parse(each.data).call_id in self.past_call_ids
+                )
+                self.seen_messages.add(each[:2])
                 if each.data.startswith(b"OPTIONS ") and self.label.encode() not in each.data:
                     self.network.send(each.flow, self._build_response(each, 200))  # a ping
                 elif not is_old and not each.data.startswith(b"SIP/2.0 100 "):
@@ -141,7 +153,7 @@ class ScenarioPlayer:
             waited_s += got[-1].delay_s + 0.001
         return sorted(found, key=lambda each: (each.flow.peer, each.data.partition(b"\r\n")[0]))
 
-    def _via(self, flow: Flow) -> str:
+    def _build_via_header(self, flow: Flow) -> str:
         branch = f"z9hG4bK-{self.label}-{self.number}-{self.cseq}-{len(self.in_dialog)}"
         host, port = flow.peer
         return f"Via: SIP/2.0/{flow.transport.upper()} {host}:{port};branch={branch};rport"
@@ -152,7 +164,7 @@ class ScenarioPlayer:
         aor = f"sip:{scenario.caller}@{'example.net' if scenario.caller == 'eve' else self.domain}"
         lines = [
             f"{scenario.method} {scenario.uri} SIP/2.0",
-            self._via(self.flow),
+            self._build_via_header(self.flow),
             "Max-Forwards: 70",
             f"From: <{aor}>;tag=caller",
             f"To: <{aor if scenario.method == 'REGISTER' else scenario.uri}>",
@@ -166,7 +178,7 @@ class ScenarioPlayer:
         name = scenario.method + (" with credentials" if more else "")
         self.queue.append((name, self.flow, self.request.data))
 
-    def _on_request(self, captured: Captured, request: Message) -> None:
+    def _on_request(self, captured: CapturedMessage, request: Message) -> None:
         """Respond as the peer that received a request."""
         if request.method == "CANCEL" or (request.to_tag and request.method != "ACK"):
             self._respond(captured, 200)
@@ -183,26 +195,26 @@ class ScenarioPlayer:
                 elif request.method == "INVITE" or int(word) >= 200:
                     self._respond(captured, int(word))
 
-    def _respond(self, captured: Captured, status: int) -> None:
+    def _respond(self, captured: CapturedMessage, status: int) -> None:
         method, data = parse(captured.data).method, self._build_response(captured, status)
         if method == "INVITE" and status == 200 and self.answer is None:
             self.answer = captured, parse(data)
         name = f"{status} to {method} from {captured.flow.peer[0]}"
         self.queue.append((name, captured.flow, data))
 
-    def _build_response(self, captured: Captured, status: int) -> bytes:
+    def _build_response(self, captured: CapturedMessage, status: int) -> bytes:
         request, (host, port) = parse(captured.data), captured.flow.peer
         lines = [f"SIP/2.0 {status} Peer"]
         for name in ("Via", "Record-Route", "From", "Call-ID", "CSeq"):
             lines += [f"{name}: {each.decode()}" for each in request.named(name.encode())]
         tag = "" if request.to_tag else f";tag=callee-{host}-{port}"
-        lines.append(f"To: {_header(request, 'To')}{tag}")
+        lines.append(f"To: {_header_value(request, 'To')}{tag}")
         is_invite = request.method == "INVITE"
         lines += [f"Contact: <sip:callee@{host}:{port}>"] if is_invite and status < 300 else []
         body = SDP.format(host) if is_invite and status in (183, 200) else ""
         return _build_message(lines, self.scenario.response_headers, body)
 
-    def _on_response(self, captured: Captured, response: Message) -> None:
+    def _on_response(self, captured: CapturedMessage, response: Message) -> None:
         """Continue as the user agent that received a response."""
         if response.status < 200 or response.cseq_method == "CANCEL":
             return
@@ -229,14 +241,16 @@ class ScenarioPlayer:
         is_callee, _, method = name.rpartition(":")
         flow, learned = self.flow, parse(self.answer[0].data) if is_callee else self.dialog
         routes = [each.decode() for each in learned.values(RECORD_ROUTE)]
-        parties = [_header(self.answer[1] if is_callee else learned, n) for n in ("From", "To")]
+        parties = [
+            _header_value(self.answer[1] if is_callee else learned, n) for n in ("From", "To")
+        ]
         if is_callee:
             flow, routes, parties = self.answer[0].flow, routes[::-1], parties[::-1]
-        target = re.sub(r"^.*?<|>.*", "", _header(learned, "Contact"))
+        target = re.sub(r"^.*?<|>.*", "", _header_value(learned, "Contact"))
         if not routes and flow.server[0] not in target:
             return
         self.cseq += method != "ACK"
-        lines = [f"{method} {target} SIP/2.0", self._via(flow), "Max-Forwards: 70"]
+        lines = [f"{method} {target} SIP/2.0", self._build_via_header(flow), "Max-Forwards: 70"]
         lines += [f"Route: {each}" for each in reversed(routes)]
         lines += [f"From: {parties[0]}", f"To: {parties[1]}", f"CSeq: {self.cseq} {method}"]
         lines += [f"Call-ID: {learned.call_id.decode()}"]

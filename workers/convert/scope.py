@@ -11,13 +11,13 @@ from keyword import kwlist
 from typing import Any, Final, TypeVar
 
 from workers.convert.code import (
-    AND,
+    AND_PRECEDENCE,
     ANY,
-    ATOM,
+    ATOM_PRECEDENCE,
     BOOL,
-    COMPARED,
+    COMPARISON_PRECEDENCE,
     FALSE,
-    NEGATED,
+    NOT_PRECEDENCE,
     TRUE,
     PythonExpression,
     is_side_effect_free,
@@ -43,22 +43,27 @@ from workers.convert.grammar import (
     walk_expression,
 )
 from workers.convert.layout import IfNode, LineNode, Nodes
-from workers.convert.mappings import CALLS, split_words
-from workers.convert.report import DECIDE, ReportCollector, ReportEntry
-from workers.convert.runtime_source import HELPERS, IMPORTS
+from workers.convert.mappings import SEVERITY_ROUTING, split_words
+from workers.convert.report import VERDICT_NEEDS_DECISION, ReportCollector, ReportEntry
+from workers.convert.runtime_source import HELPER_SOURCES, IMPORTS
 from workers.convert.tokens import TEXT as QUOTED
 from workers.convert.tokens import unquote_string_literal
 
-REQUEST, REPLY, FAILURE, BRANCH = "request", "reply", "failure", "branch"
+REQUEST_CONTEXT, REPLY_CONTEXT, FAILURE_CONTEXT, BRANCH_CONTEXT = (
+    "request",
+    "reply",
+    "failure",
+    "branch",
+)
 # A plain route is translated once for each context that calls it, under a route type of its own.
 SUBROUTE_TYPES: Final = {
-    REQUEST: "route",
-    **{each: f"route on {each}" for each in (REPLY, FAILURE, BRANCH)},
+    REQUEST_CONTEXT: "route",
+    **{each: f"route on {each}" for each in (REPLY_CONTEXT, FAILURE_CONTEXT, BRANCH_CONTEXT)},
 }
 ROUTE_CONTEXTS: Final = {
-    "onreply_route": REPLY,
-    "failure_route": FAILURE,
-    "branch_route": BRANCH,
+    "onreply_route": REPLY_CONTEXT,
+    "failure_route": FAILURE_CONTEXT,
+    "branch_route": BRANCH_CONTEXT,
     **{kind: context for context, kind in SUBROUTE_TYPES.items()},
 }
 LOG_FUNCTIONS: Final = split_words(
@@ -69,9 +74,9 @@ FLAG_EFFECT, MESSAGE_EFFECT, OTHER_EFFECT = "flag", "message", "other"
 MAIN_ROUTE: Final = "route[]"
 DEFAULT_REPLY_ROUTE: Final = "onreply_route[]"  # it needs no arming
 # Keys in `TranslationScope.constants` for facts about the script as a whole.
-KAMAILIO = "the script is Kamailio's"
-BY_PRIORITY = "ds_select_dst() takes the gateway with the highest priority"
-BY_WEIGHT = "ds_select_dst() shares calls by the weights of the gateways"
+IS_KAMAILIO_KEY = "the script is Kamailio's"
+DISPATCH_BY_PRIORITY = "ds_select_dst() takes the gateway with the highest priority"
+DISPATCH_BY_WEIGHT = "ds_select_dst() shares calls by the weights of the gateways"
 DISPATCHER_FROM_FILE = "the sets of dispatcher come from a file, not from a table"
 DIALOG_FLAG = "the flag that creates a dialog, dlg_flag"
 CHECKS_PRELOADED_ROUTE = "the script looks at the Route of new requests"
@@ -124,8 +129,8 @@ class PreviousPassResults(dict[str, ResultT]):
     changed.
     """
 
-    def __init__(self, found: dict[str, ResultT]) -> None:
-        super().__init__(found)
+    def __init__(self, results: dict[str, ResultT]) -> None:
+        super().__init__(results)
         self.dependencies: dict[str, ResultT | None] = {}
 
     def get(self, key: str, default: Any = None) -> Any:
@@ -134,13 +139,14 @@ class PreviousPassResults(dict[str, ResultT]):
         self.dependencies[key] = found
         return default if found is None else found
 
-    def have_dependencies_changed(self, asked: dict[str, ResultT | None]) -> bool:
+    def have_dependencies_changed(self, dependencies: dict[str, ResultT | None]) -> bool:
         """Return True if any of the results that a route's translation used has changed since.
 
-        `asked` maps each key that was looked up to the value that was found at the time.
+        `dependencies` maps each key that was looked up to the value that was found at the time.
         """
         return any(
-            super(PreviousPassResults, self).get(key) != found for key, found in asked.items()
+            super(PreviousPassResults, self).get(key) != found
+            for key, found in dependencies.items()
         )
 
 
@@ -200,8 +206,10 @@ class TranslationScope:
         self.names: dict[tuple[str, str], str] = last.names if last else _function_names(blocks)
         self.script_text: str = last.script_text if last else ""  # without comment lines
         self.constants: dict[str, str] = last.constants if last else {}
-        self.twins: dict[tuple[str, str], str] = last.twins if last else {}
-        self.repeated: set[str] = last.repeated if last else set()  # routes that may run again
+        self.python_names: dict[tuple[str, str], str] = last.python_names if last else {}
+        self.repeatable_routes: set[str] = (
+            last.repeatable_routes if last else set()
+        )  # routes that may run again
         self.pass_number: int = last.pass_number + 1 if last else 0
         self.previous_routes = PreviousPassResults[RouteSummary](
             last.route_summaries if last else {}
@@ -215,31 +223,40 @@ class TranslationScope:
         self.variable_usage: dict[str, VariableUsage] = {}
         self.translations: dict[str, RouteTranslation] = {}
         # The present position in the script.
-        self.function = RouteFunction("", REQUEST)
+        self.function = RouteFunction("", REQUEST_CONTEXT)
         self.path = INITIAL_STATE
-        self.returning = UNREACHABLE  # the facts at the current route's returns so far
+        self.state_at_returns = UNREACHABLE  # the facts at the current route's returns so far
         self.nodes: Nodes = []
         self.statement: Statement | None = None
-        self.above: list[Statement] = []  # the last statements of the current block
+        self.preceding_statements: list[Statement] = []  # the last statements of the current block
         self.row = self.last_row = 0
         self.enclosing_tests: list[Expression] = []
         self.loop_exits: list[FlowState] | None = None  # the facts at each `break` of a loop
         self.rc: PythonExpression | None = None
         self.rc_in_arguments: PythonExpression | None = None  # `$rc` before the present call
-        self.inexact_rc = ""  # the last function, if sipherd cannot tell its error codes apart
-        self.unused_call: Expression | None = None  # a call whose result the script ignores
+        self.inexact_rc_function = (
+            ""  # the last function, if sipherd cannot tell its error codes apart
+        )
+        self.call_with_ignored_result: Expression | None = (
+            None  # a call whose result the script ignores
+        )
         self.skip_reasons: list[str] = []
-        self.conditional = 0  # depth in right operands of `and` and `or`, which cannot emit lines
+        self.short_circuit_depth = (
+            0  # depth in right operands of `and` and `or`, which cannot emit lines
+        )
 
     @property
     def can_await(self) -> bool:
         """False in a reply route, because on_reply handlers are synchronous."""
-        return self.function.context != REPLY
+        return self.function.context != REPLY_CONTEXT
 
     @property
     def is_logging(self) -> bool:
         """True while a statement is translated that only writes to the log."""
-        return isinstance(self.unused_call, Call) and self.unused_call.name in LOG_FUNCTIONS
+        return (
+            isinstance(self.call_with_ignored_result, Call)
+            and self.call_with_ignored_result.name in LOG_FUNCTIONS
+        )
 
     def modparam(self, name: str) -> str:
         """Return the value of the module parameter MODULE.NAME, or "" if it is not set."""
@@ -250,12 +267,16 @@ class TranslationScope:
         return (self.modparam(name) or "0").lower() not in ("0", "no", "false", "off")
 
     def add_facts(self, *added: str, removed: Iterable[str] = ()) -> None:
-        """Record that some facts may hold from here on, and that others no longer do."""
+        """Update the flow analysis: add facts about the request, such as "relayed", and drop
+        `removed`.
+        """
         self.function.added_facts.update(added)
-        self.path = self.path.changed(added, removed)
+        self.path = self.path.with_facts(added, removed)
 
     def skip(self, reason: str) -> PythonExpression:
-        """Give the report the reason why a statement needs no code, and return `TRUE`."""
+        """Note in the conversion report why a statement needs no code; return the expression
+        `True`.
+        """
         self.skip_reasons.append(reason)
         return TRUE
 
@@ -282,7 +303,7 @@ class TranslationScope:
         """Translate `exit`, or `drop` if `drops` is set."""
 
     def route_has_effect(self, kind: str, name: str) -> bool:
-        """Return True if a route exists and does something; it then also gets translated."""
+        """Return True if a route exists and does something, and mark it for translation."""
         if (kind, name) not in self.blocks:
             return False
         known = self.previous_routes.get(self.mark_route_reachable(kind, name))
@@ -308,7 +329,7 @@ class TranslationScope:
         return self.names[kind, name]
 
     def record_route_entry(self, key: str, state: FlowState) -> None:
-        """Record the facts with which the current route enters another one."""
+        """Record the flow analysis state with which the current route calls the route `key`."""
         calls = self.function.flow_state_by_called_route
         calls[key] = calls[key].merged_with(state) if key in calls else state
 
@@ -317,7 +338,7 @@ class TranslationScope:
 
         Nothing is emitted if the expression has no side effects.
         """
-        text = code.text if code.level < NEGATED else code.text.removeprefix("not ")
+        text = code.text if code.level < NOT_PRECEDENCE else code.text.removeprefix("not ")
         missing = re.fullmatch(r"missing\((.*)\)", text)
         if missing:
             self.emit_line(f"raise NotImplementedError({missing[1]})")
@@ -329,7 +350,9 @@ class TranslationScope:
                 return
             test = TRUE
             for each in before:
-                test = logical_and(test, negate_expression(_alternative(each.removeprefix(" or "))))
+                test = logical_and(
+                    test, negate_expression(_parse_or_operand(each.removeprefix(" or ")))
+                )
             self.nodes.append(IfNode(test, [line], []))
 
     def emit_line(self, text: str, note: str = "") -> None:
@@ -338,7 +361,7 @@ class TranslationScope:
         Raise `StatementNeededError` while translating an operand that is only evaluated
         conditionally, such as the right side of `&&`, because no statement can be placed there.
         """
-        if self.conditional:
+        if self.short_circuit_depth:
             raise StatementNeededError
         self.nodes.append(LineNode(text, note))
 
@@ -350,17 +373,17 @@ class TranslationScope:
         if test != TRUE:
             self.nodes.append(IfNode(test, [self.nodes.pop()], []))
 
-    def narrow_flow_state(self, path: FlowState, test: Expression, holds: bool) -> FlowState:
+    def narrow_flow_state(self, path: FlowState, test: Expression, test_result: bool) -> FlowState:
         """Return what is known about the request inside one branch of an `if` statement.
 
         `path` is the state before the `if`. The result keeps only the kinds of request for which
-        the condition `test` can have the truth value `holds`.
+        the condition `test` can have the truth value `test_result`.
         """
-        if self.function.context == REPLY and any(
+        if self.function.context == REPLY_CONTEXT and any(
             isinstance(each, Call) and each.name == "has_totag" for each in walk_expression(test)
         ):
             return path  # here it tests the response's To tag
-        return narrow_state_by_condition(path, test, holds, self.defined)
+        return narrow_state_by_condition(path, test, test_result, self.defined)
 
     # -- unsupported constructs -------------------------------------------------------------------
 
@@ -371,28 +394,31 @@ class TranslationScope:
             f"NotImplementedError({quote_python_string(f'{self.locations[self.row]} {what}')})"
         )
 
-    def report_unsupported(self, what: str, why: str, cost: str = CALLS) -> PythonExpression:
+    def report_unsupported(
+        self, what: str, reason: str, severity: str = SEVERITY_ROUTING
+    ) -> PythonExpression:
         """Report an unsupported construct and return code that fails the request with 500."""
         short = what if len(what) < 58 else what[:54] + "..."
-        self.report.record_verdict(self.row, self.last_row, DECIDE, f"{short}: {why}", cost)
+        self.report.record_verdict(
+            self.row, self.last_row, VERDICT_NEEDS_DECISION, f"{short}: {reason}", severity
+        )
         return PythonExpression(
             f"missing({quote_python_string(f'{self.locations[self.row]} {short}')})", ANY
         )
 
-    def add_report_note(self, text: str, cost: str) -> None:
+    def add_report_note(self, text: str, severity: str) -> None:
         """Add a note on the current script statement to the conversion report.
 
-        The note describes a difference in behaviour that the operator must review. `cost` is its
-        severity.
+        The note describes a difference in behaviour that the operator must review.
         """
-        self.report.record_verdict(self.row, self.last_row, DECIDE, text, cost)
+        self.report.record_verdict(self.row, self.last_row, VERDICT_NEEDS_DECISION, text, severity)
 
     def last_assigned_literal(self, variable: str) -> str | None:
         """Return the string constant that the script has just assigned to a variable, or None.
 
         Only the assignments directly before the current statement are searched.
         """
-        for each in reversed(self.above):
+        for each in reversed(self.preceding_statements):
             if not isinstance(each, AssignStatement):
                 return None
             said = each.value
@@ -431,7 +457,7 @@ class TranslationScope:
         """Return the code that reads a flag, or a route's argument if `kind` is `ANY`."""
         self.get_variable_usage(name).reading_routes.add(self.function.name)
         is_assigned = name in self.function.assigned_variables
-        if not is_assigned and self.function.name in self.repeated:
+        if not is_assigned and self.function.name in self.repeatable_routes:
             self.get_variable_usage(name).persists_across_runs = True
         if self.is_variable_shared(name):
             return PythonExpression(f'request.values.get("{name}")', kind)
@@ -452,16 +478,22 @@ class TranslationScope:
         self.function.assigned_variables.add(name)
 
 
-def _alternative(text: str) -> PythonExpression:
+def _parse_or_operand(text: str) -> PythonExpression:
     """Convert the source text of one operand of an `or` into a `PythonExpression`.
 
     The operator precedence is inferred from the text, so that parentheses can be added correctly
     later.
     """
     if len(split_outside_brackets(text, (" and ",))) > 1:
-        return PythonExpression(text, BOOL, AND)
+        return PythonExpression(text, BOOL, AND_PRECEDENCE)
     return PythonExpression(
-        text, BOOL, NEGATED if text.startswith("not ") else COMPARED if "=" in text else ATOM
+        text,
+        BOOL,
+        NOT_PRECEDENCE
+        if text.startswith("not ")
+        else COMPARISON_PRECEDENCE
+        if "=" in text
+        else ATOM_PRECEDENCE,
     )
 
 
@@ -490,4 +522,4 @@ RESERVED_NAMES: Final = frozenset(
         " relay_options"
         " failure first_attempt is_serial drop_branch relayed reply_headers media"
     )
-).union(HELPERS, IMPORTS, kwlist, dir(builtins))
+).union(HELPER_SOURCES, IMPORTS, kwlist, dir(builtins))

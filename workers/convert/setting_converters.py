@@ -10,9 +10,15 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from workers.convert.mappings import COMFORT, RECORDS, SAFETY, NameMapping, split_words
+from workers.convert.mappings import (
+    SEVERITY_MINOR,
+    SEVERITY_RECORDS,
+    SEVERITY_SECURITY,
+    NameMapping,
+    split_words,
+)
 from workers.convert.reading import read_script_text
-from workers.convert.report import DECIDE, NOTHING_TO_DO
+from workers.convert.report import NOTHING_TO_DO, VERDICT_NEEDS_DECISION
 from workers.convert.setting_map import find_setting
 from workers.settings.database_url import USERINFO_PATTERN
 from workers.settings.gateways import validate_sip_uri
@@ -21,18 +27,20 @@ from workers.settings.sections import Config
 if TYPE_CHECKING:
     from workers.convert.settings import SettingsBuilder
 
-LOCAL: Final = "127.0.0.1"
+LOOPBACK_ADDRESS: Final = "127.0.0.1"
 TRANSPORTS: Final = split_words("udp tcp tls ws wss")
-_KIND: Final = f"(?:{'|'.join(TRANSPORTS)}):"
-_ADVERTISED: Final = re.compile(
-    rf"\s(?:as|advertise)\s+[\"']?(?:{_KIND})?(\[[^\]]+\]|[\w.-]+)(?::(\w+))?", re.IGNORECASE
+_TRANSPORT_PREFIX_REGEX: Final = f"(?:{'|'.join(TRANSPORTS)}):"
+_ADVERTISED_ADDRESS_PATTERN: Final = re.compile(
+    rf"\s(?:as|advertise)\s+[\"']?(?:{_TRANSPORT_PREFIX_REGEX})?(\[[^\]]+\]|[\w.-]+)(?::(\w+))?",
+    re.IGNORECASE,
 )
-_NEXT_LISTENER: Final = re.compile(rf"(?i)(?<!\sas)(?<!\sadvertise)(?<!\s)\s+[\"']?(?={_KIND})")
+_LISTENER_SEPARATOR: Final = re.compile(
+    rf"(?i)(?<!\sas)(?<!\sadvertise)(?<!\s)\s+[\"']?(?={_TRANSPORT_PREFIX_REGEX})"
+)
 # Variables whose values are in the standard CDR fields `caller`, `callee`, `source` and `number`.
-_IN_EVERY_CDR: Final = split_words("$fU $fd $fu $tU $td $tu $si $rU $rd $ci $au")
-MAX_LEGACY_TIMER: Final = (
-    120  # early versions of Kamailio took a timer up to this value for seconds
-)
+_STANDARD_CDR_VARIABLES: Final = split_words("$fU $fd $fu $tU $td $tu $si $rU $rd $ci $au")
+# early versions of Kamailio took a timer up to this value for seconds
+MAX_LEGACY_TIMER: Final = 120
 
 
 class DispatcherEntry(NamedTuple):
@@ -44,73 +52,87 @@ class DispatcherEntry(NamedTuple):
     attributes: str
 
 
-def _set_number(made: SettingsBuilder, word: NameMapping, name: str, number: float) -> None:
+def _set_number(builder: SettingsBuilder, mapping: NameMapping, name: str, number: float) -> None:
     """Set a number, and report it if it is outside the range that sipherd allows."""
-    section, key = word.sipherd_equivalent[1:].split("] ")
+    section, key = mapping.sipherd_equivalent[1:].split("] ")
     model: Any = Config.model_fields[section].annotation
     allowed = number
     for note in model.model_fields[key].metadata:
         allowed = min(max(allowed, getattr(note, "ge", 0)), getattr(note, "le", math.inf))
     if allowed != number and number != math.inf:
-        made.record_verdict(DECIDE, f"{name}: sipherd uses {allowed}, not {number}", COMFORT)
-    made.set_setting(word, allowed, name)
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"{name}: sipherd uses {allowed}, not {number}", SEVERITY_MINOR
+        )
+    builder.set_setting(mapping, allowed, name)
 
 
-def _number(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_number(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
     """Convert a number. For the mode `limit`, 0 means unlimited; a `timeout` becomes seconds."""
     found = re.fullmatch(r"(\d+)(?:\s+use_auto_scaling_profile.*)?", value)
     if not found:
-        made.record_verdict(DECIDE, f"{name}: {value} is not a number")
+        builder.record_verdict(VERDICT_NEEDS_DECISION, f"{name}: {value} is not a number")
         return
-    number: float = int(found[1]) or (math.inf if word.conversion_mode == "limit" else 0)
-    if word.conversion_mode == "timeout" and made.is_kamailio and number > MAX_LEGACY_TIMER:
+    number: float = int(found[1]) or (math.inf if mapping.conversion_mode == "limit" else 0)
+    if mapping.conversion_mode == "timeout" and builder.is_kamailio and number > MAX_LEGACY_TIMER:
         number = (
-            number / 1000 if "failover" in word.sipherd_equivalent else math.ceil(number / 1000)
+            number / 1000 if "failover" in mapping.sipherd_equivalent else math.ceil(number / 1000)
         )
-    elif word.conversion_mode == "timeout" and made.is_kamailio:
-        made.record_verdict(DECIDE, f"{name}: taken for seconds, but Kamailio 5 reads milliseconds")
-    _set_number(made, word, name, number)
+    elif mapping.conversion_mode == "timeout" and builder.is_kamailio:
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"{name}: taken for seconds, but Kamailio 5 reads milliseconds"
+        )
+    _set_number(builder, mapping, name, number)
 
 
-def _listeners(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    for each in _NEXT_LISTENER.split(value):
+def _convert_listeners(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
+    for each in _LISTENER_SEPARATOR.split(value):
         found = re.match(
             r"(?:([a-zA-Z_]+):+(?!\d+(?:\s|$)))?(\[[^\]]+\]|[^:\s\"']*)(?::(\w+))?", each
         )
         assert found is not None
-        kinds = [found[1].lower()] if found[1] else ["udp", "tcp"] if made.is_kamailio else ["udp"]
+        kinds = (
+            [found[1].lower()] if found[1] else ["udp", "tcp"] if builder.is_kamailio else ["udp"]
+        )
         for kind in kinds:
             if kind not in TRANSPORTS:
-                made.record_verdict(DECIDE, f"{kind} is not a supported transport")
-            elif made.values.get(f"disable_{kind}") != "1":
-                _listener(made, kind, found[2], found[3] or "", each)
+                builder.record_verdict(
+                    VERDICT_NEEDS_DECISION, f"{kind} is not a supported transport"
+                )
+            elif builder.values.get(f"disable_{kind}") != "1":
+                _convert_listener(builder, kind, found[2], found[3] or "", each)
 
 
-def _listener(made: SettingsBuilder, kind: str, host: str, port: str, value: str) -> None:
+def _convert_listener(
+    builder: SettingsBuilder, kind: str, host: str, port: str, value: str
+) -> None:
     """Convert one listener, such as `udp:10.0.0.5:5060 as 203.0.113.5`."""
-    if not _is_address(host):
-        made.record_verdict(DECIDE, f"replace {host or '*'} with an IP address")
-        host = LOCAL
+    if not _is_unicast_ip(host):
+        builder.record_verdict(VERDICT_NEEDS_DECISION, f"replace {host or '*'} with an IP address")
+        host = LOOPBACK_ADDRESS
     if not (port.isdecimal() and 0 < int(port) < 65_536):
         if port:
-            made.record_verdict(DECIDE, f"{port} is not a port")
-        port = made.default_port(kind)
+            builder.record_verdict(VERDICT_NEEDS_DECISION, f"{port} is not a port")
+        port = builder.default_port(kind)
     address = f"{host}:{port}"
-    if any(each.partition("=")[0] == address for each in made.get_list_setting("listen", kind)):
+    if any(each.partition("=")[0] == address for each in builder.get_list_setting("listen", kind)):
         return
     if named := re.search(r"\s(?:name|tag)\s+[\"']?([\w.-]+)", value):
-        made.constants[f"listener {named[1]}"] = f"{kind}:{address}"
-    outside = _ADVERTISED.search(value)
-    if outside and _is_address(outside[1]) and (":" in host) == (":" in outside[1]):
+        builder.constants[f"listener {named[1]}"] = f"{kind}:{address}"
+    outside = _ADVERTISED_ADDRESS_PATTERN.search(value)
+    if outside and _is_unicast_ip(outside[1]) and (":" in host) == (":" in outside[1]):
         address += f"={outside[1]}:{outside[2] if (outside[2] or '').isdigit() else port}"
     elif outside:
-        made.record_verdict(DECIDE, f"advertise an address of {host}'s family, not {outside[1]}")
-        if not _is_address(outside[1]):
-            _domain(made, find_setting("alias", ""), "alias", outside[1])
-    made.append_to_list_setting("listen", kind, address)
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"advertise an address of {host}'s family, not {outside[1]}"
+        )
+        if not _is_unicast_ip(outside[1]):
+            _convert_domain(builder, find_setting("alias", ""), "alias", outside[1])
+    builder.append_to_list_setting("listen", kind, address)
 
 
-def _is_address(host: str) -> bool:
+def _is_unicast_ip(host: str) -> bool:
     try:
         address = ipaddress.ip_address(host.strip("[]"))
         return not (address.is_unspecified or address.is_multicast)
@@ -118,55 +140,63 @@ def _is_address(host: str) -> bool:
         return False
 
 
-def _domain(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_domain(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
     for each in re.split(r"[\s,]+", value.replace('"', " ")):
         host = re.sub(r"^(?:udp|tcp|tls|ws|wss|sctp):", "", each.strip("\"'"))
         host = re.sub(r":\w+$", "", host).lower()
         if re.fullmatch(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?", host):
-            made.append_to_list_setting("node", "domains", host)
+            builder.append_to_list_setting("node", "domains", host)
         elif host:
-            made.record_verdict(DECIDE, f"{host} is not a valid domain")
+            builder.record_verdict(VERDICT_NEEDS_DECISION, f"{host} is not a valid domain")
 
 
-def _advertised(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_advertised_address(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     if name == "advertised_port":
         return  # it is applied together with the address
-    if _is_address(value):
-        made.advertised_hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
+    if _is_unicast_ip(value):
+        builder.advertised_hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
     else:
-        made.record_verdict(DECIDE, f"replace {value} with an IP address")
+        builder.record_verdict(VERDICT_NEEDS_DECISION, f"replace {value} with an IP address")
 
 
-def _database(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_database_url(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Convert a database URL into `[storage] urls`, keeping its password out of the report."""
     url = re.sub(r"^\s*(?:\w+=>|\d+\s+)", "", value).strip()  # strip the connection name or number
     scheme, _, path = url.partition("://")
-    if path and scheme not in DATABASES:
-        made.record_verdict(DECIDE, f"{name}: {scheme} databases are not supported")
+    if path and scheme not in DATABASE_DEFAULT_PORTS:
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"{name}: {scheme} databases are not supported"
+        )
         return
     url = f"sqlite:///{path}" if scheme == "sqlite" else url
     place = _database_location(url) if path else ""
     if not place:
-        made.record_verdict(DECIDE, f"{name}: invalid host: set the database in [storage] urls")
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"{name}: invalid host: set the database in [storage] urls"
+        )
         return
     # Redis stores registrations in addition to an SQL database
     is_redis = scheme.startswith("redis")
     listed = [
         each
-        for each in made.get_list_setting("storage", "urls")
+        for each in builder.get_list_setting("storage", "urls")
         if each.startswith("redis") == is_redis
     ]
     if not listed:
-        made.append_to_list_setting("storage", "urls", url)
+        builder.append_to_list_setting("storage", "urls", url)
     elif _database_location(listed[0]) != place:
         text = (
             f"{name}: differs from {_database_location(listed[0])}, but sipherd reads only one "
             "database"
         )
-        made.record_verdict(DECIDE, text)
+        builder.record_verdict(VERDICT_NEEDS_DECISION, text)
 
 
-DATABASES: Final = {  # URL schemes and their default ports
+DATABASE_DEFAULT_PORTS: Final = {  # URL schemes and their default ports
     **dict.fromkeys(("mysql", "mariadb"), 3306),
     **dict.fromkeys(("postgres", "postgresql"), 5432),
     **dict.fromkeys(("redis", "rediss"), 6379),
@@ -182,82 +212,108 @@ def _database_location(url: str) -> str:
         host, port = parts.hostname or "", parts.port
     except ValueError:
         return ""
-    if port not in (None, DATABASES[parts.scheme]):
+    if port not in (None, DATABASE_DEFAULT_PORTS[parts.scheme]):
         host = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return host + parts.path
 
 
-def _boolean(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_boolean(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
     if not value.isdecimal():
-        made.record_verdict(DECIDE, f"{name}: {value} is neither yes nor no")
-    made.set_setting(word, value != "0", name)
+        builder.record_verdict(VERDICT_NEEDS_DECISION, f"{name}: {value} is neither yes nor no")
+    builder.set_setting(mapping, value != "0", name)
 
 
-def _use_domain(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_use_domain(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Convert `use_domain`, which sipherd has once for both users and their registrations."""
-    if name.startswith("usrloc") and made.values.get("usrloc.db_url"):
-        made.set_setting("[storage] use_domain", value != "0", name)
-    if made.values.get("usrloc.use_domain", value) != made.values.get("auth_db.use_domain", value):
-        made.record_verdict(DECIDE, "usrloc and auth_db differ in use_domain: sipherd uses it")
+    if name.startswith("usrloc") and builder.values.get("usrloc.db_url"):
+        builder.set_setting("[storage] use_domain", value != "0", name)
+    if builder.values.get("usrloc.use_domain", value) != builder.values.get(
+        "auth_db.use_domain", value
+    ):
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, "usrloc and auth_db differ in use_domain: sipherd uses it"
+        )
         value = "1"
-    _boolean(made, word, name, value)
+    _convert_boolean(builder, mapping, name, value)
 
 
-def _path_mode(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_path_mode(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     modes = {"0": "off", "1": "lazy", "2": "strict"}
-    mode = modes.get(made.values.get("registrar.path_mode", "2"), "strict")
-    made.set_setting(word, "none" if made.values.get("registrar.use_path") == "0" else mode, name)
+    mode = modes.get(builder.values.get("registrar.path_mode", "2"), "strict")
+    builder.set_setting(
+        mapping, "none" if builder.values.get("registrar.use_path") == "0" else mode, name
+    )
 
 
-def _algorithm(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
-    made.set_setting(word, ["SHA-256" if value == "SHA-256" else "MD5"], name)
+def _convert_digest_algorithm(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
+    builder.set_setting(mapping, ["SHA-256" if value == "SHA-256" else "MD5"], name)
 
 
-def _dialog_mode(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_dialog_db_mode(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     if mode := {"0": "none", "1": "realtime", "2": "delayed", "3": "shutdown"}.get(value):
-        made.set_setting(word, mode, name)
+        builder.set_setting(mapping, mode, name)
     else:
-        made.record_verdict(DECIDE, f"{name}: {value} is not a known mode", RECORDS)
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"{name}: {value} is not a known mode", SEVERITY_RECORDS
+        )
 
 
-def _profiles(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_dialog_profiles(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Convert a modparam list of dialog profile names into the matching `[dialog]` setting.
 
     If the script declares a profile both with and without values, the last declaration applies.
     """
-    key = word.sipherd_equivalent.partition(" ")[2]
-    others = made.get_list_setting(
+    key = mapping.sipherd_equivalent.partition(" ")[2]
+    others = builder.get_list_setting(
         "dialog", "profiles_no_value" if key == "profiles" else "profiles"
     )
     names = [re.sub(r"/\w+$", "", each.strip()) for each in re.split("[;,]", value)]
     if re.search(r"/\w", value):
-        made.record_verdict(DECIDE, f"{name}: configure [cluster] to share profiles")
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"{name}: configure [cluster] to share profiles"
+        )
     others[:] = [each for each in others if each not in names]
     for each in filter(None, names):
         if re.fullmatch(r"[\w.-]{1,31}", each, re.ASCII):
-            made.append_to_list_setting("dialog", key, each, name)
+            builder.append_to_list_setting("dialog", key, each, name)
         else:
-            made.record_verdict(DECIDE, f"{each} is not a valid profile name")
+            builder.record_verdict(VERDICT_NEEDS_DECISION, f"{each} is not a valid profile name")
 
 
-def _media_relays(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_media_relays(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Convert a list such as `1 == udp:10.0.0.1:2223=2 udp:10.0.0.2:2223`."""
     number, _, sockets = value.rpartition("==")
     prefix = f"{number.strip()} == " if number.strip() not in ("", "0") else ""
-    for each in sockets.replace("localhost:", f"{LOCAL}:").split():
+    for each in sockets.replace("localhost:", f"{LOOPBACK_ADDRESS}:").split():
         found = re.fullmatch(r"(?:udp6?:)?((\[[^\]]+\]|[\w.-]+):\d+(?:=\d+)?)", each)
-        if found and _is_address(found[2]):
-            made.append_to_list_setting("media", "rtpengine", prefix + found[1])
+        if found and _is_unicast_ip(found[2]):
+            builder.append_to_list_setting("media", "rtpengine", prefix + found[1])
         else:
-            made.record_verdict(DECIDE, f"replace {each} with an IP address and a UDP port")
+            builder.record_verdict(
+                VERDICT_NEEDS_DECISION, f"replace {each} with an IP address and a UDP port"
+            )
 
 
-def _gateway_list(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_dispatcher_list(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Read the gateways from dispatcher.list: `1 sip:10.0.0.1:5060 flags priority attrs`."""
-    if made.values.get("dispatcher.db_url"):
-        made.record_verdict(NOTHING_TO_DO, "the dispatcher reads its database instead")
+    if builder.values.get("dispatcher.db_url"):
+        builder.record_verdict(NOTHING_TO_DO, "the dispatcher reads its database instead")
         return
-    path, file = made.find_file(value), Path(value).name
+    path, file = builder.find_file(value), Path(value).name
     for number, row in enumerate(read_script_text(path).split("\n") if path else [], 1):
         found = re.fullmatch(
             r"\s*(\d+)\s+(\S+)(?:\s+(\d+)(?:\s+(-?\d+)(?:\s+(\S+))?)?)?\s*",
@@ -271,100 +327,145 @@ def _gateway_list(made: SettingsBuilder, word: NameMapping, name: str, value: st
             entry = DispatcherEntry(
                 found[2], int(found[3] or 0), int(found[4] or 0), found[5] or ""
             )
-            made.listed_gateways.setdefault(str(int(found[1])), []).append(entry)
+            builder.dispatcher_list_gateways.setdefault(str(int(found[1])), []).append(entry)
             for each in re.findall(r"\b(socket|sockname|obproxy|maxload)=", entry.attributes):
-                made.record_verdict(DECIDE, f"{file}:{number}: {each} is not converted")
+                builder.record_verdict(
+                    VERDICT_NEEDS_DECISION, f"{file}:{number}: {each} is not converted"
+                )
         elif row.strip():
-            made.record_verdict(DECIDE, f"{file}:{number}: not a valid gateway: {row.strip()}")
-    if not made.listed_gateways:
+            builder.record_verdict(
+                VERDICT_NEEDS_DECISION, f"{file}:{number}: not a valid gateway: {row.strip()}"
+            )
+    if not builder.dispatcher_list_gateways:
         why = "has no gateways" if path else "was not found: put it next to the script"
-        made.record_verdict(DECIDE, f"{file} {why}, so the gateway sets are empty")
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"{file} {why}, so the gateway sets are empty"
+        )
 
 
-def _registrant(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_registrant(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Configure outbound registrations with carriers from the `registrant` or `uacreg` table."""
-    made.gateways["registrant"] = {"table": "registrant"}
-    _database(made, word, name, value)
+    builder.gateways["registrant"] = {"table": "registrant"}
+    _convert_database_url(builder, mapping, name, value)
 
 
-def _table_name(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _report_custom_table_name(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Report a table or column with a non-default name, because sipherd has no setting for it."""
-    standard = word.sipherd_equivalent.split()
-    if word.conversion_mode == "column_name":
+    standard = mapping.sipherd_equivalent.split()
+    if mapping.conversion_mode == "column_name":
         standard = [re.sub(r".*\.|_col(?:umn)?$", "", name).replace("user", "username")]
     if value in standard:
-        made.record_verdict(NOTHING_TO_DO, "sipherd uses the same name")
+        builder.record_verdict(NOTHING_TO_DO, "sipherd uses the same name")
     else:
-        made.record_verdict(DECIDE, f"{name}: sipherd cannot use {value}: create a view")
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"{name}: sipherd cannot use {value}: create a view"
+        )
 
 
-def _variable(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _report_module_variable(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Report a variable that a module sets or reads, if the script uses it too."""
     own = re.escape(re.sub(r"^\$\(?\w+\((?:[si]:)?|\)+$", "", value))
-    if re.search(rf"(?:avp|var)\((?:[si]:)?{own}\b", made.routes_text):
-        made.record_verdict(DECIDE, f"{name}: the policy does not connect {value} to the module")
+    if re.search(rf"(?:avp|var)\((?:[si]:)?{own}\b", builder.routes_text):
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"{name}: the policy does not connect {value} to the module"
+        )
     else:
-        made.record_verdict(NOTHING_TO_DO, "no route uses this variable")
+        builder.record_verdict(NOTHING_TO_DO, "no route uses this variable")
 
 
-def _only_affects(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _report_if_function_called(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Report a parameter only if a route calls the function that it affects."""
-    if word.sipherd_equivalent in made.routes_text.replace('""', ""):
-        made.record_verdict(DECIDE, f"{name} is not applied to {word.sipherd_equivalent}")
+    if mapping.sipherd_equivalent in builder.routes_text.replace('""', ""):
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"{name} is not applied to {mapping.sipherd_equivalent}"
+        )
     else:
-        made.record_verdict(NOTHING_TO_DO, f"no route calls {word.sipherd_equivalent}")
+        builder.record_verdict(NOTHING_TO_DO, f"no route calls {mapping.sipherd_equivalent}")
 
 
 def _address_family(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
     """Report `dns_try_ipv6=no` only if the script has an IPv6 listener."""
     if any("[" in each for each in made.listeners):
-        made.record_verdict(DECIDE, f"{name}: with an IPv6 listener, sipherd uses AAAA", COMFORT)
+        made.record_verdict(
+            VERDICT_NEEDS_DECISION,
+            f"{name}: with an IPv6 listener, sipherd uses AAAA",
+            SEVERITY_MINOR,
+        )
     else:
         made.record_verdict(NOTHING_TO_DO, "without an IPv6 listener, sipherd uses no AAAA records")
 
 
-def _cdr_fields(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_cdr_fields(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Convert the acc module's extra fields whose value is a `$dlg_var(name)`; report the rest."""
     for field in filter(None, map(str.strip, value.split(";"))):
         if found := re.search(r"=\s*\$dlg_va[rl]\((\w+)\)$", field):
-            made.append_to_list_setting("dialog", "cdr_variables", found[1], name)
-        elif name != "acc.log_extra" or field.partition("=")[2].strip() not in _IN_EVERY_CDR:
-            made.record_verdict(DECIDE, f"{field} is not written: see docs/billing.md", RECORDS)
+            builder.append_to_list_setting("dialog", "cdr_variables", found[1], name)
+        elif (
+            name != "acc.log_extra"
+            or field.partition("=")[2].strip() not in _STANDARD_CDR_VARIABLES
+        ):
+            builder.record_verdict(
+                VERDICT_NEEDS_DECISION,
+                f"{field} is not written: see docs/billing.md",
+                SEVERITY_RECORDS,
+            )
 
 
-def _tracing(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_hep_collector(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     found = re.search(r"([\w.-]+):(\d+)", value.replace("sip:", ""))
-    if found and _is_address(found[1]):
-        made.set_setting(word, f"{'tcp' if 'tcp' in value else 'udp'}:{found[1]}:{found[2]}", name)
+    if found and _is_unicast_ip(found[1]):
+        builder.set_setting(
+            mapping, f"{'tcp' if 'tcp' in value else 'udp'}:{found[1]}:{found[2]}", name
+        )
     else:
-        made.record_verdict(DECIDE, "the HEP collector must be given as an IP address", RECORDS)
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION,
+            "the HEP collector must be given as an IP address",
+            SEVERITY_RECORDS,
+        )
 
 
-def _certificate(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_certificate(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     path = re.sub(r"^\[[^\]]*\]", "", value)
-    if not (found := made.find_file(path)):
-        made.record_verdict(DECIDE, f"{path} was not found: set it in [tls]")
-    elif made.get_setting("tls", word.sipherd_equivalent.split()[1]) in (None, str(found)):
-        made.set_setting(word, str(found), name)
+    if not (found := builder.find_file(path)):
+        builder.record_verdict(VERDICT_NEEDS_DECISION, f"{path} was not found: set it in [tls]")
+    elif builder.get_setting("tls", mapping.sipherd_equivalent.split()[1]) in (None, str(found)):
+        builder.set_setting(mapping, str(found), name)
     else:
-        made.record_verdict(DECIDE, f"add {path} to [tls] more")
+        builder.record_verdict(VERDICT_NEEDS_DECISION, f"add {path} to [tls] more")
 
 
-def _tls_file(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _convert_tls_cfg(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
     """Convert the server certificates in Kamailio's tls.cfg, and report its other options."""
-    path = made.find_file(value)
+    path = builder.find_file(value)
     if path is None:
-        made.record_verdict(DECIDE, f"{Path(value).name} was not found: set [tls] yourself")
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"{Path(value).name} was not found: set [tls] yourself"
+        )
         return
     sections = re.findall(r"(?ms)^\s*\[(.*?)\](.*?)(?=^\s*\[|\Z)", read_script_text(path))
     for title, text in sorted(sections, key=lambda each: not each[0].endswith("default")):
         for key, given in re.findall(r"(?m)^\s*(\w+)\s*=\s*[\"']?([^\"'\s]+)", text):
             is_server = title.startswith("s")
             if key in ("certificate", "private_key") and is_server:
-                _certificate(made, find_setting(f"tls.{key}", ""), path.name, given)
+                _convert_certificate(builder, find_setting(f"tls.{key}", ""), path.name, given)
             elif not (is_server and key.endswith("_certificate") and as_flag(given) == "0"):
                 text = f"{path.name} [{title}] {key}: compare with the options in [tls]"
-                made.record_verdict(DECIDE, text, SAFETY)
+                builder.record_verdict(VERDICT_NEEDS_DECISION, text, SEVERITY_SECURITY)
 
 
 def as_flag(value: str) -> str:
@@ -373,44 +474,48 @@ def as_flag(value: str) -> str:
     return flags.get(value.lower(), value)
 
 
-def _tables(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _report_htable_options(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
     """Report the options of an htable, such as `a=>size=8;dbtable=x`, that the policy lacks."""
     table, _, rest = value.partition("=>")
     options = dict(re.findall(r"(\w+)\s*=\s*([^;\s]*)", rest))
     if "dbtable" in options:
-        made.record_verdict(DECIDE, f"load {table} from its database table in an on_start handler")
+        builder.record_verdict(
+            VERDICT_NEEDS_DECISION, f"load {table} from its database table in an on_start handler"
+        )
     if options.get("dmqreplicate", "0") != "0":
-        made.record_verdict(DECIDE, f"configure [cluster] to replicate {table}")
+        builder.record_verdict(VERDICT_NEEDS_DECISION, f"configure [cluster] to replicate {table}")
 
 
-def _read_elsewhere(made: SettingsBuilder, word: NameMapping, name: str, value: str) -> None:
+def _ignore_setting(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
     """Do nothing for a setting that other code looks up in `SettingsBuilder.values`."""
 
 
 CONVERTERS: Final[dict[str, Callable[[SettingsBuilder, NameMapping, str, str], None]]] = {
-    **dict.fromkeys(("number", "limit", "timeout"), _number),
-    **dict.fromkeys(("table_name", "column_name"), _table_name),
-    **dict.fromkeys(("listener_option", "probe", "policy"), _read_elsewhere),
+    **dict.fromkeys(("number", "limit", "timeout"), _convert_number),
+    **dict.fromkeys(("table_name", "column_name"), _report_custom_table_name),
+    **dict.fromkeys(("listener_option", "probe", "policy"), _ignore_setting),
     "set": lambda made, word, name, _: made.set_from_toml(word.sipherd_equivalent, name),
-    "listener": _listeners,
-    "domain": _domain,
-    "advertised": _advertised,
-    "database": _database,
-    "boolean": _boolean,
-    "use_domain": _use_domain,
-    "path_mode": _path_mode,
-    "algorithm": _algorithm,
-    "dialog_mode": _dialog_mode,
-    "profiles": _profiles,
-    "engines": _media_relays,
-    "gateway_list": _gateway_list,
-    "registrant": _registrant,
-    "variable": _variable,
-    "only_affects": _only_affects,
+    "listener": _convert_listeners,
+    "domain": _convert_domain,
+    "advertised": _convert_advertised_address,
+    "database": _convert_database_url,
+    "boolean": _convert_boolean,
+    "use_domain": _convert_use_domain,
+    "path_mode": _convert_path_mode,
+    "algorithm": _convert_digest_algorithm,
+    "dialog_mode": _convert_dialog_db_mode,
+    "profiles": _convert_dialog_profiles,
+    "engines": _convert_media_relays,
+    "gateway_list": _convert_dispatcher_list,
+    "registrant": _convert_registrant,
+    "variable": _report_module_variable,
+    "only_affects": _report_if_function_called,
     "address_family": _address_family,
-    "record_fields": _cdr_fields,
-    "tracing": _tracing,
-    "certificate": _certificate,
-    "tls_file": _tls_file,
-    "tables": _tables,
+    "record_fields": _convert_cdr_fields,
+    "tracing": _convert_hep_collector,
+    "certificate": _convert_certificate,
+    "tls_file": _convert_tls_cfg,
+    "tables": _report_htable_options,
 }

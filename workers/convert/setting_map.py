@@ -278,7 +278,7 @@ uac_auth uac_redirect uac_registrant uri uri_db userblacklist userblocklist usrl
 
 # What applies if a script loads a module without setting a parameter, where sipherd's default is
 # different. The first value is Kamailio's and the second OpenSIPS'; None means no such parameter.
-DEFAULTS: Final = {
+ORIGINAL_MODPARAM_DEFAULTS: Final = {
     "tm.fr_timer": ("30000", None),
     "tm.fr_inv_timer": ("120000", None),
     "tm.fr_timeout": (None, "30"),
@@ -297,7 +297,7 @@ _PASSIVE: Final = "only provides functions and parameters, which are listed wher
 SETTING_MAP: Final = _parse_table(
     f"{SETTINGS}{_PASSIVE} | nothing\n {' '.join(f'{name}.so' for name in PASSIVE_MODULES.split())}"
 )
-_PATTERNS: Final = [name for name in SETTING_MAP if "*" in name or "?" in name]
+_WILDCARD_SETTING_NAMES: Final = [name for name in SETTING_MAP if "*" in name or "?" in name]
 
 
 def find_setting(name: str, value: str) -> NameMapping:
@@ -305,7 +305,7 @@ def find_setting(name: str, value: str) -> NameMapping:
     for key in (f"{name}={value}", name):
         if key in SETTING_MAP:
             return SETTING_MAP[key]
-    for pattern in _PATTERNS:
+    for pattern in _WILDCARD_SETTING_NAMES:
         if ("." in pattern) == ("." in name) and fnmatchcase(name, pattern):
             return SETTING_MAP[pattern]
     return NameMapping(name, "not converted: check what it does in the old server", "missing")

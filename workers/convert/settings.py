@@ -11,10 +11,15 @@ from typing import Any, NamedTuple
 
 from workers.convert.code import quote_python_string
 from workers.convert.grammar import GlobalSetting
-from workers.convert.mappings import CALLS, NameMapping
-from workers.convert.report import CARRIED, DECIDE, NOTHING_TO_DO, ReportCollector
+from workers.convert.mappings import SEVERITY_ROUTING, NameMapping
+from workers.convert.report import (
+    NOTHING_TO_DO,
+    VERDICT_CONVERTED,
+    VERDICT_NEEDS_DECISION,
+    ReportCollector,
+)
 from workers.convert.setting_converters import CONVERTERS, DispatcherEntry, as_flag
-from workers.convert.setting_map import DEFAULTS, find_setting
+from workers.convert.setting_map import ORIGINAL_MODPARAM_DEFAULTS, find_setting
 from workers.convert.tokens import MAX_DEFINE_DEPTH
 from workers.settings.sections import Config
 
@@ -32,9 +37,9 @@ class SettingsBuilder:
     """Converts a script's global settings into the sections of sipherd.toml."""
 
     def __init__(
-        self, account: ReportCollector, defined: dict[str, str], folder: Path, is_kamailio: bool
+        self, report: ReportCollector, defined: dict[str, str], folder: Path, is_kamailio: bool
     ) -> None:
-        self.account = account
+        self.report = report
         self.defined = defined
         self.folder = folder
         self.is_kamailio = is_kamailio
@@ -42,8 +47,8 @@ class SettingsBuilder:
         self.values: dict[str, str] = {}  # the last value of each of the script's settings
         self.sections: dict[str, dict[str, SettingValue]] = {}
         self.gateways: dict[str, dict[str, Value]] = {}
-        self.members: dict[str, dict[str, dict[str, Value]]] = {}
-        self.listed_gateways: dict[str, list[DispatcherEntry]] = {}  # by set
+        self.gateway_members: dict[str, dict[str, dict[str, Value]]] = {}
+        self.dispatcher_list_gateways: dict[str, list[DispatcherEntry]] = {}  # by set
         self.constants: dict[str, str] = {}
         self.setting = GlobalSetting("", [], 0, 0)
         self.listeners: list[str] = []  # as the script has them
@@ -67,7 +72,10 @@ class SettingsBuilder:
                 known = self.constants.get(f"modparam {name}")
                 is_list = known and name in ("htable.htable", "pv.varset", "pv.shvset")
                 self.constants[f"modparam {name}"] = f"{known}\n{value}" if is_list else value
-        defaults = {name: values[not self.is_kamailio] for name, values in DEFAULTS.items()}
+        defaults = {
+            name: values[not self.is_kamailio]
+            for name, values in ORIGINAL_MODPARAM_DEFAULTS.items()
+        }
         if self.is_kamailio and "dispatcher.db_url" not in self.values:
             defaults["dispatcher.list_file"] = "dispatcher.list"
         loads = {name: each for each, name, _ in rows}
@@ -94,7 +102,7 @@ class SettingsBuilder:
         is_number = re.fullmatch(r"-?\d+", self.defined.get(value, value))
         self.constants[name] = str(int(text)) if is_number else quote_python_string(text)
         lines = setting.first_line, setting.last_line
-        self.account.record_verdict(*lines, CARRIED, f"routing.py, {name}")
+        self.report.record_verdict(*lines, VERDICT_CONVERTED, f"routing.py, {name}")
         return []
 
     def _resolve_defines(self, value: str) -> str:
@@ -114,24 +122,26 @@ class SettingsBuilder:
         if mode == "nothing":
             self.record_verdict(NOTHING_TO_DO, text)
         elif mode == "missing":
-            self.record_verdict(DECIDE, f"{name}: {text}", word.severity)
+            self.record_verdict(VERDICT_NEEDS_DECISION, f"{name}: {text}", word.severity)
         else:
-            self.record_verdict(CARRIED, text if mode == "policy" else f"sipherd.toml, {text}")
+            self.record_verdict(
+                VERDICT_CONVERTED, text if mode == "policy" else f"sipherd.toml, {text}"
+            )
             CONVERTERS[mode](self, word, name, value)
 
-    def record_verdict(self, verdict: str, text: str, cost: str = CALLS) -> None:
+    def record_verdict(self, verdict: str, text: str, cost: str = SEVERITY_ROUTING) -> None:
         """Record in the conversion report how the current script setting was converted."""
-        self.account.record_verdict(
+        self.report.record_verdict(
             self.setting.first_line, self.setting.last_line, verdict, text, cost
         )
 
-    def set_setting(self, word: NameMapping | str, value: Value, note: str = "") -> None:
+    def set_setting(self, setting: NameMapping | str, value: Value, note: str = "") -> None:
         """Set a value in the generated sipherd.toml, optionally with a trailing comment.
 
-        `word` names the setting. It is a string such as "[routing] script", or a mapping table
+        `setting` names the setting. It is a string such as "[routing] script", or a mapping table
         entry that contains one.
         """
-        text = word if isinstance(word, str) else word.sipherd_equivalent
+        text = setting if isinstance(setting, str) else setting.sipherd_equivalent
         found = re.match(r"\[([\w.-]+)\] (\w+)", text)
         assert found is not None
         self.sections.setdefault(found[1], {})[found[2]] = SettingValue(value, note)
@@ -174,53 +184,57 @@ class SettingsBuilder:
 
     def render_toml(self, title: str) -> str:
         """Return the complete text of sipherd.toml."""
-        out = [f"# {_printable(title)}"]
+        out = [f"# {_replace_forbidden_characters(title)}"]
         order = list(Config.model_fields)
         for section in sorted(self.sections, key=lambda name: order.index(name.split(".")[0])):
             keys = self.sections[section]
             out += ["", f"[{section}]"]
             for key, kept in keys.items():
-                line = f"{key} = {_toml(kept.value)}"
+                line = f"{key} = {_format_toml_value(kept.value)}"
                 out.append(
-                    f"{line:<38} # {_printable(kept.trailing_comment)}"
+                    f"{line:<38} # {_replace_forbidden_characters(kept.trailing_comment)}"
                     if kept.trailing_comment
                     else line
                 )
             if section == "listen":
                 out += [
-                    f"# {kind} = {_toml(value)}"
+                    f"# {kind} = {_format_toml_value(value)}"
                     for kind, value in self.pending_tls_listeners.items()
                 ]
         for name, values in self.gateways.items():
             out += ["", f"[gateways.{name}]"]
-            out += [f"{key} = {_toml(value)}" for key, value in values.items()]
-            if self.members.get(name):
+            out += [f"{key} = {_format_toml_value(value)}" for key, value in values.items()]
+            if self.gateway_members.get(name):
                 out += ["", f"[gateways.{name}.members]"]
-                for member, said in self.members[name].items():
-                    row = ", ".join(f"{key} = {_toml(value)}" for key, value in said.items())
+                for member, said in self.gateway_members[name].items():
+                    row = ", ".join(
+                        f"{key} = {_format_toml_value(value)}" for key, value in said.items()
+                    )
                     out.append(f"{member} = {{ {row} }}")
         return "\n".join(out) + "\n"
 
 
 def format_toml(settings: dict[str, Any]) -> str:
     """Format a nested settings dict as TOML with dotted keys."""
-    return "\n".join(_dotted("", settings)) + "\n"
+    return "\n".join(_format_dotted_keys("", settings)) + "\n"
 
 
-def _dotted(head: str, value: Any) -> list[str]:
+def _format_dotted_keys(head: str, value: Any) -> list[str]:
     if isinstance(value, dict) and value:
         return [
-            line for key, each in value.items() for line in _dotted(f"{head}.{_toml(key)}", each)
+            line
+            for key, each in value.items()
+            for line in _format_dotted_keys(f"{head}.{_format_toml_value(key)}", each)
         ]
-    return [f"{head[1:]} = {'{}' if value == {} else _toml(value)}"]
+    return [f"{head[1:]} = {'{}' if value == {} else _format_toml_value(value)}"]
 
 
-def _toml(value: Value) -> str:
+def _format_toml_value(value: Value) -> str:
     if isinstance(value, bool):
         return "true" if value else "false"
-    return _printable(json.dumps(value, ensure_ascii=False))
+    return _replace_forbidden_characters(json.dumps(value, ensure_ascii=False))
 
 
-def _printable(text: str) -> str:
+def _replace_forbidden_characters(text: str) -> str:
     """Replace the characters that TOML forbids in strings and comments."""
     return re.sub(r"[\x00-\x1f\x7f\ud800-\udfff]", "?", text)

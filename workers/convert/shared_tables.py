@@ -9,15 +9,15 @@ from workers.convert.code import (
     ANY,
     BOOL,
     INT,
-    MIXED,
     NONE,
-    NULLABLE,
+    NULLABLE_TYPES,
+    STR_OR_INT,
     PythonExpression,
     as_int,
     is_unsupported,
     quote_python_string,
 )
-from workers.convert.mappings import CALLS
+from workers.convert.mappings import SEVERITY_ROUTING
 from workers.convert.scope import TranslationScope
 from workers.convert.storage import initial_parameter_value
 from workers.convert.variables import (
@@ -27,7 +27,7 @@ from workers.convert.variables import (
 )
 
 
-class _Entry(NamedTuple):
+class _TableEntryCode(NamedTuple):
     """The Python code for a table and for one of its keys, with the table's options."""
 
     table: str
@@ -49,14 +49,16 @@ def build_table(scope: TranslationScope, name: str, seconds: int) -> str:
     return f"request.table({quote_python_string(name)})"
 
 
-def _entry(scope: TranslationScope, named: ParsedVariable) -> _Entry | None:
+def _translate_table_entry(
+    scope: TranslationScope, variable: ParsedVariable
+) -> _TableEntryCode | None:
     """Translate `name=>key`; return None if the script defines no such table."""
-    if named.base == "shv":
+    if variable.base == "shv":
         module = "pv" if is_kamailio(scope) else "cfgutils"
-        initial = initial_parameter_value(scope, f"{module}.shvset", named.argument).text
-        key = quote_python_string(named.argument)
-        return _Entry(build_table(scope, "shared_variables", 0), key, initial, 0, False)
-    name, arrow, key = named.argument.partition("=>")
+        initial = initial_parameter_value(scope, f"{module}.shvset", variable.argument).text
+        key = quote_python_string(variable.argument)
+        return _TableEntryCode(build_table(scope, "shared_variables", 0), key, initial, 0, False)
+    name, arrow, key = variable.argument.partition("=>")
     definitions = scope.modparam("htable.htable")
     found = re.search(rf"(?m)^\s*{re.escape(name.strip())}\s*=>(.*)", definitions)
     if not found or not arrow:
@@ -65,7 +67,7 @@ def _entry(scope: TranslationScope, named: ParsedVariable) -> _Entry | None:
         key: int(value) for key, value in re.findall(r"(\w+)\s*=\s*(-?\d+)", found[1].lower())
     }
     seconds = options.get("autoexpire", 0)
-    return _Entry(
+    return _TableEntryCode(
         build_table(scope, name, seconds),
         translate_text(scope, key.lstrip()).text,
         str(options.get("initval", "")),
@@ -74,21 +76,23 @@ def _entry(scope: TranslationScope, named: ParsedVariable) -> _Entry | None:
     )
 
 
-def _report_undefined(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
-    return scope.report_unsupported(f"${named.base}({named.argument})", "no modparam defines it")
+def _report_undefined(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    return scope.report_unsupported(
+        f"${variable.base}({variable.argument})", "no modparam defines it"
+    )
 
 
-def read_table_entry(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+def read_table_entry(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate a read of `$sht()`, `$shv()`, `$shtinc()` or `$shtdec()`."""
-    entry = _entry(scope, named)
+    entry = _translate_table_entry(scope, variable)
     if entry is None:
-        return _report_undefined(scope, named)
-    if named.base in ("sht", "shv"):
+        return _report_undefined(scope, variable)
+    if variable.base in ("sht", "shv"):
         default = entry.initial and f", {entry.initial}"
         return PythonExpression(
-            f"{entry.table}.get({entry.key}{default})", MIXED if default else ANY
+            f"{entry.table}.get({entry.key}{default})", STR_OR_INT if default else ANY
         )
-    by = 1 if named.base == "shtinc" else -1
+    by = 1 if variable.base == "shtinc" else -1
     expiry = f", seconds={entry.seconds}" if entry.restarts_expiry else ""
     if entry.initial == "0":
         return PythonExpression(f"{entry.table}.increment({entry.key}, {by}{expiry})", INT)
@@ -97,22 +101,24 @@ def read_table_entry(scope: TranslationScope, named: ParsedVariable) -> PythonEx
 
 
 def write_table_entry(
-    scope: TranslationScope, named: ParsedVariable, code: PythonExpression
+    scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     """Translate an assignment to `$sht()`, `$shv()` or `$shtex()`; null removes the entry."""
-    entry = _entry(scope, named)
+    entry = _translate_table_entry(scope, variable)
     if entry is None or is_unsupported(code):
-        scope.emit_side_effects(code if entry else _report_undefined(scope, named))
+        scope.emit_side_effects(code if entry else _report_undefined(scope, variable))
         return
     code = as_int(code) if code.kind == BOOL else code
-    if named.base == "shtex":
+    if variable.base == "shtex":
         value, seconds = f"{entry.table}.get({entry.key})", as_int(code).text
         scope.emit_line(f"set_entry({entry.table}, {entry.key}, {value}, {seconds})")
     elif code.kind == NONE:
         scope.emit_line(f"{entry.table}.remove({entry.key})")
-    elif code.kind in NULLABLE:
+    elif code.kind in NULLABLE_TYPES:
         scope.emit_line(f"set_entry({entry.table}, {entry.key}, {code.text})")
     else:
         scope.emit_line(f"{entry.table}.set({entry.key}, {code.text})")
     if entry.seconds and not entry.restarts_expiry and code.kind != NONE:
-        scope.add_report_note("updateexpire=0: here, an assignment restarts the expiry", CALLS)
+        scope.add_report_note(
+            "updateexpire=0: here, an assignment restarts the expiry", SEVERITY_ROUTING
+        )

@@ -22,14 +22,14 @@ from typing import Any, Final, TypeVar, cast
 
 from proxy.errors import BadMessage, SipherdError
 from proxy.sip.message import parse
-from workers.convert.scenarios import PHONES, PORT, Captured, Flow
+from workers.convert.scenarios import PHONE_HOSTS, PORT, CapturedMessage, Flow
 
 # With its own PID namespace, the kernel kills all servers when this process exits.
 NAMESPACE_COMMAND: Final = (
     "setpriv --pdeathsig KILL unshare --map-root-user --net --pid --mount-proc --kill-child"
 )
 START_TIMEOUT_S: Final = 20.0
-BUFFER: Final = 65_535
+RECEIVE_BUFFER_BYTES: Final = 65_535
 Result = TypeVar("Result")
 
 
@@ -42,7 +42,7 @@ class SocketNetwork:
         self.server = server
         self.selector = selectors.DefaultSelector()
         self.sockets: dict[tuple[str, int] | Flow, socket.socket] = {}
-        for peer in {*peers, *((host, PORT) for host in PHONES.values())} - {server}:
+        for peer in {*peers, *((host, PORT) for host in PHONE_HOSTS.values())} - {server}:
             self.sockets[peer] = udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
             udp.bind(peer)
             self.selector.register(udp, selectors.EVENT_READ)
@@ -66,22 +66,22 @@ class SocketNetwork:
         self.sockets[flow] = connection
         self.selector.register(connection, selectors.EVENT_READ, (flow, bytearray()))
 
-    def receive(self, wait_s: float) -> list[Captured]:
+    def receive(self, wait_s: float) -> list[CapturedMessage]:
         """Return the SIP messages that arrive until the network is quiet, or for at most 3 s."""
-        found: list[Captured] = []
+        found: list[CapturedMessage] = []
         start = time.monotonic()
         while time.monotonic() < start + wait_s + 3 and (
             ready := self.selector.select(self.quiet_s if found else max(wait_s, self.quiet_s))
         ):
-            for flow, data in (each for key, _ in ready for each in self._read(key)):
+            for flow, data in (each for key, _ in ready for each in self._read_ready_socket(key)):
                 with suppress(BadMessage):  # such as a keepalive
-                    found.append(Captured(flow, parse(data).data, time.monotonic() - start))
+                    found.append(CapturedMessage(flow, parse(data).data, time.monotonic() - start))
         return found
 
-    def _read(self, key: selectors.SelectorKey) -> Iterator[tuple[Flow, bytes]]:
+    def _read_ready_socket(self, key: selectors.SelectorKey) -> Iterator[tuple[Flow, bytes]]:
         source = cast("socket.socket", key.fileobj)
         if source.type == socket.SOCK_DGRAM:
-            data, server = source.recvfrom(BUFFER)
+            data, server = source.recvfrom(RECEIVE_BUFFER_BYTES)
             yield Flow("udp", source.getsockname(), server), data
         elif key.data is None:
             connection, server = source.accept()
@@ -89,8 +89,10 @@ class SocketNetwork:
         else:
             (flow, buffer), data = key.data, b""
             with suppress(OSError):
-                buffer += (data := source.recv(BUFFER))
-            while (head := _HEAD.match(buffer)) and len(buffer) >= head.end() + int(head[1]):
+                buffer += (data := source.recv(RECEIVE_BUFFER_BYTES))
+            while (head := _SIP_HEADERS_PATTERN.match(buffer)) and len(buffer) >= head.end() + int(
+                head[1]
+            ):
                 yield flow, bytes(buffer[: (end := head.end() + int(head[1]))]).lstrip()
                 del buffer[:end]
             if not data:
@@ -104,7 +106,7 @@ class SocketNetwork:
         self.selector.close()
 
 
-_HEAD: Final = re.compile(rb"(?is).*?\n(?:content-length|l) *: *(\d+).*?\r\n\r\n")
+_SIP_HEADERS_PATTERN: Final = re.compile(rb"(?is).*?\n(?:content-length|l) *: *(\d+).*?\r\n\r\n")
 
 
 @contextmanager

@@ -16,13 +16,13 @@ from workers.convert.code import (
     ANY,
     BOOL,
     INT,
-    MIXED,
     NONE,
-    NOTHING,
-    NULLABLE,
+    NONE_LITERAL,
+    NULLABLE_TYPES,
     OPTIONAL,
     OPTIONAL_INT,
     STR,
+    STR_OR_INT,
     PythonExpression,
     as_int,
     as_str,
@@ -31,8 +31,8 @@ from workers.convert.code import (
     str_literal,
     with_default,
 )
-from workers.convert.mappings import CALLS
-from workers.convert.scope import DEFAULT_REPLY_ROUTE, REPLY, TranslationScope
+from workers.convert.mappings import SEVERITY_ROUTING
+from workers.convert.scope import DEFAULT_REPLY_ROUTE, REPLY_CONTEXT, TranslationScope
 from workers.convert.variables import (
     PROCESS_VARIABLE_CLASSES,
     ParsedVariable,
@@ -43,20 +43,21 @@ from workers.convert.variables import (
 )
 
 ZERO: Final = PythonExpression("0", INT)
-_MEMBERS: Final = {
+_UNION_TYPE_MEMBERS: Final = {
     STR: {STR},
     INT: {INT},
     NONE: {NONE},
     OPTIONAL: {STR, NONE},
     OPTIONAL_INT: {INT, NONE},
-    MIXED: {STR, INT},
+    STR_OR_INT: {STR, INT},
     ANY: {STR, INT, NONE},
 }
-_XAVP: Final = re.compile(r"\w+(?:\[([^\]]+)\])?(?:=>(\w+)(?:\[0\])?)?")
-_HONOURED_PARAMETERS: Final = ("auth.username_spec", "auth.password_spec", "load_credentials")
+_XAVP_NAME_PATTERN: Final = re.compile(r"\w+(?:\[([^\]]+)\])?(?:=>(\w+)(?:\[0\])?)?")
+_SUPPORTED_AVP_MODPARAMS: Final = ("auth.username_spec", "auth.password_spec", "load_credentials")
 # AVPs that modules set without a modparam: auth_db, dispatcher, drouting, load_balancer and others
 _DEFAULT_AVP_NAMES: Final = re.compile(r"rpid|serial_branch|(?:ds|lb|qr|cc|mp|_+)_\w+|0x\w+")
-_SHARED_WITH: Final = "the modparam that names"  # a prefix of keys in `scope.constants`
+# a prefix of keys in `scope.constants`
+_MODPARAM_VARIABLE_KEY_PREFIX: Final = "the modparam that names"
 # What the variable that a module parameter names says about the selected gateway.
 _GATEWAY_FIELDS: Final = {
     "modparam dispatcher.attrs_avp": "attrs",
@@ -92,51 +93,60 @@ def initial_parameter_value(scope: TranslationScope, setting: str, name: str) ->
     return ZERO
 
 
-def parameter_naming(scope: TranslationScope, named: ParsedVariable) -> str:
+def modparam_using_variable(scope: TranslationScope, variable: ParsedVariable) -> str:
     """Return the "modparam MODULE.NAME" that shares a variable with a module, or ""."""
-    if _SHARED_WITH not in scope.constants:
-        scope.constants[_SHARED_WITH] = ""
+    if _MODPARAM_VARIABLE_KEY_PREFIX not in scope.constants:
+        scope.constants[_MODPARAM_VARIABLE_KEY_PREFIX] = ""
         for setting, value in list(scope.constants.items()):
-            if not setting.startswith("modparam ") or setting.endswith(_HONOURED_PARAMETERS):
+            if not setting.startswith("modparam ") or setting.endswith(_SUPPORTED_AVP_MODPARAMS):
                 continue
             found = re.findall(r"\$\(?(\w+)\((?:[si]:)?([\w.-]+)", value)
             found += [(each, value) for each in re.findall("x?avp", setting.partition(".")[2])]
-            scope.constants |= {f"{_SHARED_WITH} {base} {name}": setting for base, name in found}
-    return scope.constants.get(f"{_SHARED_WITH} {named.base} {script_variable_name(named)}", "")
+            scope.constants |= {
+                f"{_MODPARAM_VARIABLE_KEY_PREFIX} {base} {name}": setting for base, name in found
+            }
+    return scope.constants.get(
+        f"{_MODPARAM_VARIABLE_KEY_PREFIX} {variable.base} {script_variable_name(variable)}", ""
+    )
 
 
 def _known_types(scope: TranslationScope, name: str) -> set[str]:
-    """Return what the previous pass and the current route so far have recorded under a name."""
+    """Return the value types recorded for a variable by the previous pass and the current route."""
     previous = scope.previous_variables.get(name)
     return scope.get_variable_usage(name).value_types | (
         previous.value_types if previous else set()
     )
 
 
-def _kind(members: set[str]) -> str:
-    """Return the type with these members. One that is only null may yet be set by a later route."""
-    return next((kind for kind, each in _MEMBERS.items() if each == members != {NONE}), ANY)
+def _union_type(members: set[str]) -> str:
+    """Return the union type of the given value types.
+
+    A variable that has only been null gets `ANY`, because a later route may still set it.
+    """
+    return next(
+        (kind for kind, each in _UNION_TYPE_MEMBERS.items() if each == members != {NONE}), ANY
+    )
 
 
 def _record_write(scope: TranslationScope, name: str, kind: str) -> None:
     usage = scope.get_variable_usage(name)
     usage.writing_routes.add(scope.function.name)
-    usage.value_types |= _MEMBERS.get(kind, _MEMBERS[ANY])
+    usage.value_types |= _UNION_TYPE_MEMBERS.get(kind, _UNION_TYPE_MEMBERS[ANY])
 
 
-def _is_stack(scope: TranslationScope, name: str) -> bool:
-    """Return True unless an AVP's newest value is the only one that the script can ever see."""
+def _avp_needs_stack(scope: TranslationScope, name: str) -> bool:
+    """Return True if the script can see an AVP's older values, so that it needs a stack."""
     facts = _known_types(scope, f"stack {name}")
     writes = len(facts - {_INDEXED, _POPPED, _REPEATED})
     return _INDEXED in facts or (_POPPED in facts and (_REPEATED in facts or writes > 2))
 
 
-def avp_stack(scope: TranslationScope, named: ParsedVariable, adds: str = "") -> str:
-    """Return the code for the list of an AVP's values; `adds` is the type of new values."""
-    name = resolved_variable_name(scope, named)
+def avp_stack(scope: TranslationScope, variable: ParsedVariable, added_type: str = "") -> str:
+    """Return the code for the list of an AVP's values; `added_type` is the type of new values."""
+    name = resolved_variable_name(scope, variable)
     scope.get_variable_usage(f"stack {name}").value_types.add(_INDEXED)
-    if adds:
-        _record_write(scope, name, adds)
+    if added_type:
+        _record_write(scope, name, added_type)
     else:
         scope.get_variable_usage(name).reading_routes.add(scope.function.name)
     return f"avps(request, {quote_python_string(name)})"
@@ -146,50 +156,63 @@ def avp_stack(scope: TranslationScope, named: ParsedVariable, adds: str = "") ->
 
 
 def read_script_variable(
-    scope: TranslationScope, text: str, named: ParsedVariable
+    scope: TranslationScope, text: str, variable: ParsedVariable
 ) -> PythonExpression:
     """Translate a read of a `$var`, `$avp`, `$xavp`, `$xavu`, `$json` or `$uac_req`."""
-    if "$" in script_variable_name(named):
+    if "$" in script_variable_name(variable):
         return scope.report_unsupported(text, "the variable's name is computed at run time")
-    name, setting = resolved_variable_name(scope, named), parameter_naming(scope, named)
+    name, setting = (
+        resolved_variable_name(scope, variable),
+        modparam_using_variable(scope, variable),
+    )
     if setting in scope.readers:
-        return scope.readers[setting](scope, named)
-    field = _GATEWAY_FIELDS.get(setting) or _GATEWAY_FIELDS.get(named.argument.replace("[0]", ""))
-    if field and named.subscript in ("", "0"):
+        return scope.readers[setting](scope, variable)
+    field = _GATEWAY_FIELDS.get(setting) or _GATEWAY_FIELDS.get(
+        variable.argument.replace("[0]", "")
+    )
+    if field and variable.subscript in ("", "0"):
         return PythonExpression(f'gateway_field(request, "{field}")', OPTIONAL)
     scope.get_variable_usage(name).reading_routes.add(scope.function.name)
-    initial = NOTHING
-    if named.base in ("var", "vz") and is_kamailio(scope):
-        initial = initial_parameter_value(scope, "pv.varset", named.argument)
-    if scope.pass_number and not _known_types(scope, name) and initial in (NOTHING, ZERO):
+    initial = NONE_LITERAL
+    if variable.base in ("var", "vz") and is_kamailio(scope):
+        initial = initial_parameter_value(scope, "pv.varset", variable.argument)
+    if scope.pass_number and not _known_types(scope, name) and initial in (NONE_LITERAL, ZERO):
         if setting:
-            return scope.report_unsupported(text, f"only {setting} sets it", CALLS)
-        if _may_be_set_elsewhere(scope, named):
-            scope.add_report_note(f"{text}: no converted statement sets it", CALLS)
-    if named.base in ("avp", "xavp") and _hides_avps(scope, name):
-        scope.add_report_note(f"{text}: the original hides the request's AVPs in this route", CALLS)
-    if named.base == "avp" and (named.subscript not in ("", "0") or _is_stack(scope, name)):
-        return _read_stack(scope, named, name)
-    if named.subscript not in ("", "0"):
+            return scope.report_unsupported(text, f"only {setting} sets it", SEVERITY_ROUTING)
+        if _may_be_set_elsewhere(scope, variable):
+            scope.add_report_note(f"{text}: no converted statement sets it", SEVERITY_ROUTING)
+    if variable.base in ("avp", "xavp") and _is_avp_hidden_in_reply(scope, name):
+        scope.add_report_note(
+            f"{text}: the original hides the request's AVPs in this route", SEVERITY_ROUTING
+        )
+    if variable.base == "avp" and (
+        variable.subscript not in ("", "0") or _avp_needs_stack(scope, name)
+    ):
+        return _read_avp_stack(scope, variable, name)
+    if variable.subscript not in ("", "0"):
         return scope.report_unsupported(text, "this variable has no index")
-    if named.base == "xavp":
-        return _read_xavp(scope, text, named, name)
-    code = _read_single_value(scope, named, name, initial)
-    if named.base == "json" and (path := named.argument[len(script_variable_name(named)) :]):
+    if variable.base == "xavp":
+        return _read_xavp(scope, text, variable, name)
+    code = _read_single_value(scope, variable, name, initial)
+    if variable.base == "json" and (
+        path := variable.argument[len(script_variable_name(variable)) :]
+    ):
         return PythonExpression(f"item({build_json_field(scope, code, path, '/')})", ANY)
     return code
 
 
-def _may_be_set_elsewhere(scope: TranslationScope, named: ParsedVariable) -> bool:
-    """Return True unless a variable that no converted statement sets is certainly never set.
+def _may_be_set_elsewhere(scope: TranslationScope, variable: ParsedVariable) -> bool:
+    """Return True if a variable that no converted statement assigns may still get a value.
 
-    An unconverted function that could set it needs a decision itself.
+    An unconverted function that could set it is not considered, because it is reported itself.
     """
-    name = script_variable_name(named)
-    if named.base == "xavp" or (named.base, name.lower()) in _assigned_variables(scope.script_text):
+    name = script_variable_name(variable)
+    if variable.base == "xavp" or (variable.base, name.lower()) in _assigned_variables(
+        scope.script_text
+    ):
         return True
     by_module = _DEFAULT_AVP_NAMES.fullmatch(name) or "lookup_domain" in scope.script_text
-    return named.base == "avp" and bool(by_module)
+    return variable.base == "avp" and bool(by_module)
 
 
 @cache
@@ -199,9 +222,9 @@ def _assigned_variables(script: str) -> set[tuple[str, str]]:
     return {(base, name.lower()) for base, name in found}
 
 
-def _hides_avps(scope: TranslationScope, name: str) -> bool:
+def _is_avp_hidden_in_reply(scope: TranslationScope, name: str) -> bool:
     """Return True in a reply route that cannot see the value which another route has set."""
-    if scope.function.context != REPLY or name in scope.function.assigned_variables:
+    if scope.function.context != REPLY_CONTEXT or name in scope.function.assigned_variables:
         return False
     is_off = not is_kamailio(scope) and (scope.modparam("tm.onreply_avp_mode") or "0") == "0"
     previous = scope.previous_variables.get(name)
@@ -210,53 +233,57 @@ def _hides_avps(scope: TranslationScope, name: str) -> bool:
 
 
 def _read_single_value(
-    scope: TranslationScope, named: ParsedVariable, name: str, initial: PythonExpression
+    scope: TranslationScope, variable: ParsedVariable, name: str, initial: PythonExpression
 ) -> PythonExpression:
     members, key = _known_types(scope, name), quote_python_string(name)
     is_set = name in scope.function.assigned_variables
     usage, previous = scope.get_variable_usage(name), scope.previous_variables.get(name)
     usage.persists_across_runs |= not is_set
-    kind = _kind(members if is_set else members | {initial.kind})
+    kind = _union_type(members if is_set else members | {initial.kind})
     may_be_stale = usage.persists_across_runs or (previous and previous.persists_across_runs)
-    if named.base in PROCESS_VARIABLE_CLASSES and may_be_stale:
-        default = "" if is_set or initial == NOTHING else f", {initial.text}"
+    if variable.base in PROCESS_VARIABLE_CLASSES and may_be_stale:
+        default = "" if is_set or initial == NONE_LITERAL else f", {initial.text}"
         return PythonExpression(f"var(request, {key}{default})", kind)
     if not is_set:
         return PythonExpression(f"request.values.get({key})", kind)
-    return PythonExpression(f"request.values[{key}]" if _is_shared(scope, name) else name, kind)
+    return PythonExpression(
+        f"request.values[{key}]" if _needs_request_values(scope, name) else name, kind
+    )
 
 
-def _is_shared(scope: TranslationScope, name: str) -> bool:
+def _needs_request_values(scope: TranslationScope, name: str) -> bool:
     previous = scope.previous_variables.get(name)
     is_local = previous and previous.reading_routes and not previous.persists_across_runs
     return not is_local or scope.is_variable_shared(name)
 
 
-def _read_stack(scope: TranslationScope, named: ParsedVariable, name: str) -> PythonExpression:
-    if named.subscript == "*":
-        return PythonExpression(f"joined({avp_stack(scope, named)})", OPTIONAL)
+def _read_avp_stack(
+    scope: TranslationScope, variable: ParsedVariable, name: str
+) -> PythonExpression:
+    if variable.subscript == "*":
+        return PythonExpression(f"joined({avp_stack(scope, variable)})", OPTIONAL)
     index = ""
-    if named.subscript not in ("", "0"):
-        avp_stack(scope, named)
-        if named.subscript.startswith("-") and is_kamailio(scope):
+    if variable.subscript not in ("", "0"):
+        avp_stack(scope, variable)
+        if variable.subscript.startswith("-") and is_kamailio(scope):
             scope.add_report_note(
-                "a negative AVP index gives null in Kamailio 5.6, not here", CALLS
+                "a negative AVP index gives null in Kamailio 5.6, not here", SEVERITY_ROUTING
             )
-        index = f", {translate_index(scope, named.subscript)}"
-    kind = _kind(_known_types(scope, name) | {NONE})
+        index = f", {translate_index(scope, variable.subscript)}"
+    kind = _union_type(_known_types(scope, name) | {NONE})
     return PythonExpression(f'avp(request, "{name}"{index})', kind)
 
 
 def _read_xavp(
-    scope: TranslationScope, text: str, named: ParsedVariable, name: str
+    scope: TranslationScope, text: str, variable: ParsedVariable, name: str
 ) -> PythonExpression:
-    found = _XAVP.fullmatch(named.argument)
+    found = _XAVP_NAME_PATTERN.fullmatch(variable.argument)
     if not found:
         return scope.report_unsupported(text, "only $xavp(name[index]=>field) is supported")
     index = "" if found[1] in (None, "0") else f", {translate_index(scope, found[1])}"
     if found[2] is None:
         return PythonExpression(f'avp(request, "{name}"{index})', ANY)
-    kind = _kind(_known_types(scope, name) | {NONE})
+    kind = _union_type(_known_types(scope, name) | {NONE})
     return PythonExpression(f'xavp(request, "{name}", "{found[2]}"{index})', kind)
 
 
@@ -278,56 +305,62 @@ def build_json_field(
 
 
 def write_script_variable(
-    scope: TranslationScope, text: str, named: ParsedVariable, code: PythonExpression
+    scope: TranslationScope, text: str, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     """Emit an assignment, even if nothing reads the variable: an unconverted statement may."""
-    is_member = named.base == "json" and named.argument != script_variable_name(named)
-    if "$" in script_variable_name(named) or is_member or (named.subscript and named.base != "avp"):
+    is_member = variable.base == "json" and variable.argument != script_variable_name(variable)
+    if (
+        "$" in script_variable_name(variable)
+        or is_member
+        or (variable.subscript and variable.base != "avp")
+    ):
         why = "only whole variables with a constant name can be assigned"
         scope.emit_side_effects(scope.report_unsupported(text, why))
         return
-    name = resolved_variable_name(scope, named)
+    name = resolved_variable_name(scope, variable)
     code = as_int(code) if code.kind in (BOOL, "list") else code
-    if named.base in ("var", "vz") and is_kamailio(scope):
+    if variable.base in ("var", "vz") and is_kamailio(scope):
         code = with_default(code, ZERO)
     _record_write(scope, name, NONE if is_unsupported(code) else code.kind)
-    if named.base == "avp":
+    if variable.base == "avp":
         facts = scope.get_variable_usage(f"stack {name}").value_types
         facts.add(f"write {len(facts - {_INDEXED, _POPPED, _REPEATED})} in {scope.function.name}")
-        facts |= {_POPPED} if code.kind in NULLABLE and named.subscript != "*" else set()
+        facts |= {_POPPED} if code.kind in NULLABLE_TYPES and variable.subscript != "*" else set()
         facts |= {_REPEATED} if _may_repeat(scope) else set()
     if is_unsupported(code):
         scope.emit_side_effects(code)
-    elif named.base == "xavp":
-        _write_xavp(scope, text, named, name, code)
-    elif named.base == "avp" and (named.subscript not in ("", "*") or _is_stack(scope, name)):
-        _write_stack(scope, text, named, code)
+    elif variable.base == "xavp":
+        _write_xavp(scope, text, variable, name, code)
+    elif variable.base == "avp" and (
+        variable.subscript not in ("", "*") or _avp_needs_stack(scope, name)
+    ):
+        _write_avp_stack(scope, text, variable, code)
     else:
         previous = scope.previous_variables.get(name)
-        if named.base in PROCESS_VARIABLE_CLASSES and previous and previous.persists_across_runs:
+        if variable.base in PROCESS_VARIABLE_CLASSES and previous and previous.persists_across_runs:
             scope.emit_line(f'set_var(request, "{name}", {code.text})')
         else:
-            place = f'request.values["{name}"]' if _is_shared(scope, name) else name
+            place = f'request.values["{name}"]' if _needs_request_values(scope, name) else name
             scope.emit_line(f"{place} = {code.text}")
         scope.function.assigned_variables.add(name)
 
 
 def _may_repeat(scope: TranslationScope) -> bool:
     """Return True if the current statement may run more than once for a request."""
-    return scope.function.name in scope.repeated or scope.loop_exits is not None
+    return scope.function.name in scope.repeatable_routes or scope.loop_exits is not None
 
 
-def _write_stack(
-    scope: TranslationScope, text: str, named: ParsedVariable, code: PythonExpression
+def _write_avp_stack(
+    scope: TranslationScope, text: str, variable: ParsedVariable, code: PythonExpression
 ) -> None:
-    name, index = resolved_variable_name(scope, named), named.subscript
+    name, index = resolved_variable_name(scope, variable), variable.subscript
     if not index or (index != "*" and is_kamailio(scope)):  # Kamailio ignores a numeric index
-        avp_stack(scope, named, code.kind)
+        avp_stack(scope, variable, code.kind)
         scope.emit_line(f'push_avp(request, "{name}", {code.text})')
         return
-    stack = avp_stack(scope, named, code.kind)
+    stack = avp_stack(scope, variable, code.kind)
     values = "[]" if code.kind == NONE else f"[{code.text}]"
-    if code.kind in NULLABLE and code.kind != NONE:
+    if code.kind in NULLABLE_TYPES and code.kind != NONE:
         values = f"non_null({code.text})"
     if index in ("*", "append"):
         scope.emit_line(f"{stack}[:] = {values}" if index == "*" else f"{stack}.extend({values})")
@@ -340,12 +373,12 @@ def _write_stack(
 
 
 def _write_xavp(
-    scope: TranslationScope, text: str, named: ParsedVariable, name: str, code: PythonExpression
+    scope: TranslationScope, text: str, variable: ParsedVariable, name: str, code: PythonExpression
 ) -> None:
-    found = _XAVP.fullmatch(named.argument)
+    found = _XAVP_NAME_PATTERN.fullmatch(variable.argument)
     if found and found[2] is None and code.kind == NONE and found[1] in (None, "0", "*"):
         scope.emit_line(f'del avps(request, "{name}")[:{"" if found[1] == "*" else 1}]')
-    elif found and found[2] and not named.argument.endswith("]"):
+    elif found and found[2] and not variable.argument.endswith("]"):
         index = f", index={translate_index(scope, found[1])}" if found[1] else ""
         scope.emit_line(f'set_xavp(request, "{name}", "{found[2]}", {code.text}{index})')
     else:

@@ -76,13 +76,13 @@ def _remove_breaks(statements: list[Statement], following: list[Statement]) -> l
             return statements[:at] if each.kind == "break" else statements
         if isinstance(each, IfStatement) and _may_break(each):
             rest = _remove_breaks(statements[at + 1 :], following)
-            then, other = (_remove_breaks(way, rest) for way in (each.then, each.other))
-            return [*statements[:at], replace(each, then=then, other=other)]
+            then, other = (_remove_breaks(way, rest) for way in (each.then, each.else_body))
+            return [*statements[:at], replace(each, then=then, else_body=other)]
     return [*statements, *following]
 
 
 def _may_break(statement: Statement) -> bool:
     """Return True if a statement may `break` out of its switch case."""
     if isinstance(statement, IfStatement):
-        return any(map(_may_break, [*statement.then, *statement.other]))
+        return any(map(_may_break, [*statement.then, *statement.else_body]))
     return isinstance(statement, JumpStatement) and statement.kind == "break"

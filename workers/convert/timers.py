@@ -8,11 +8,16 @@ from dataclasses import replace
 from typing import Final, NamedTuple
 
 from workers.convert.grammar import GlobalSetting, RouteBlock
-from workers.convert.mappings import COMFORT, split_words
+from workers.convert.mappings import SEVERITY_MINOR, split_words
 from workers.convert.passes import translate_routes
 from workers.convert.policy import PolicyBuilder
 from workers.convert.reading import SourceLine
-from workers.convert.report import CARRIED, DECIDE, ReportCollector, ReportEntry
+from workers.convert.report import (
+    VERDICT_CONVERTED,
+    VERDICT_NEEDS_DECISION,
+    ReportCollector,
+    ReportEntry,
+)
 from workers.convert.scope import RESERVED_NAMES
 from workers.convert.translator import RouteTranslator
 
@@ -35,7 +40,9 @@ def find_periodic_routes(
             yield PeriodicRoute(replace(block, name=name.strip()), int(seconds), [])
         if block.route_type == "startup_route" or block.name.strip('"') == "htable:mod-init":
             yield PeriodicRoute(block, 0, [])
-    lines = [(each, _fields(each)) for each in settings if each.values[:1] == ["rtimer"]]
+    lines = [
+        (each, _parse_modparam_fields(each)) for each in settings if each.values[:1] == ["rtimer"]
+    ]
     routes = {block.name: block for block in blocks if block.route_type == "route"}
     clocks = {fields["name"]: (line, fields) for line, fields in lines if "name" in fields}
     for line, fields in lines:
@@ -44,7 +51,7 @@ def find_periodic_routes(
             yield PeriodicRoute(called, int(clock[1]["interval"]), [clock[0], line])
 
 
-def _fields(setting: GlobalSetting) -> dict[str, str]:
+def _parse_modparam_fields(setting: GlobalSetting) -> dict[str, str]:
     """Parse a modparam value such as `name=ta;interval=60` into a dict."""
     text = setting.values[2].strip("\"'") if len(setting.values) > 2 else ""
     pairs = (each.partition("=") for each in text.split(";"))
@@ -52,12 +59,12 @@ def _fields(setting: GlobalSetting) -> dict[str, str]:
 
 
 def build_periodic_functions(
-    found: Iterator[PeriodicRoute],
+    periodic_routes: Iterator[PeriodicRoute],
     blocks: list[RouteBlock],
     lines: list[SourceLine],
     defined: dict[str, str],
     main: RouteTranslator,
-    account: ReportCollector,
+    report: ReportCollector,
 ) -> Iterator[str]:
     """Yield the source of a policy function for each timer or start-up route of the script.
 
@@ -68,10 +75,10 @@ def build_periodic_functions(
     taken = {
         each for key, each in main.names.items() if "{}[{}]".format(*key) in main.route_summaries
     }
-    for block, seconds, settings in found:
+    for block, seconds, settings in periodic_routes:
         alone = replace(block, route_type="route", name="")
         own, said = translate_routes([alone, *others], lines, defined, dict(main.constants))
-        if any(entry.verdict == DECIDE for _, _, entry in said.marks):
+        if any(entry.verdict == VERDICT_NEEDS_DECISION for _, _, entry in said.verdict_ranges):
             continue
         body = _rewrite_for_server(PolicyBuilder(own, "").main_function_body() or "request")
         if not _needs_no_message(body):
@@ -86,26 +93,30 @@ def build_periodic_functions(
         taken.add(name)
         main.constants |= own.constants
         for each in settings:
-            account.override_verdict(
-                each.first_line, each.last_line, f"routing.py, {name}", CARRIED
+            report.override_verdict(
+                each.first_line, each.last_line, f"routing.py, {name}", VERDICT_CONVERTED
             )
         if f"route[{block.name}]" not in main.route_summaries:
-            account.override_verdict(
-                block.first_line, block.last_line, f"routing.py, {name}", CARRIED
+            report.override_verdict(
+                block.first_line, block.last_line, f"routing.py, {name}", VERDICT_CONVERTED
             )
         if not seconds and ".table(" in body:
-            account.overrides.append(
-                (block.first_line, block.first_line, ReportEntry(DECIDE, NOTE_ON_START, COMFORT))
+            report.overrides.append(
+                (
+                    block.first_line,
+                    block.first_line,
+                    ReportEntry(VERDICT_NEEDS_DECISION, NOTE_ON_START, SEVERITY_MINOR),
+                )
             )
         decorator = f"every({seconds})" if seconds else "on_start"
         yield f"\n@sipherd.{decorator}\nasync def {name}(server: sipherd.Server) -> None:\n{body}"
 
 
 NOTE_ON_START: Final = "on_start also runs after a reload, and then sets these table entries again"
-_REQUEST_NAME: Final = re.compile(
+_REQUEST_IDENTIFIER_PATTERN: Final = re.compile(
     r"""(b?"(?:\\.|[^"\\\n])*"|b?'(?:\\.|[^'\\\n])*'|\#.*)|\brequest\b"""
 )
-_USED: Final = re.compile(r"\bserver\b(?:\.(\w+))?")
+_SERVER_METHOD_PATTERN: Final = re.compile(r"\bserver\b(?:\.(\w+))?")
 SERVER_METHODS: Final = frozenset(
     split_words(
         "log sql_query sql_execute http_get http_post table ban send_request translate count"
@@ -115,12 +126,19 @@ SERVER_METHODS: Final = frozenset(
 
 def _needs_no_message(body: str) -> bool:
     """Return True if a function body only uses `Server` methods that need no request."""
-    code = _REQUEST_NAME.sub(lambda found: "" if found[1] else found[0], body)
-    return all(found[1] in SERVER_METHODS for found in _USED.finditer(code))
+    code = _REQUEST_IDENTIFIER_PATTERN.sub(
+        lambda periodic_routes: "" if periodic_routes[1] else periodic_routes[0], body
+    )
+    return all(
+        periodic_routes[1] in SERVER_METHODS
+        for periodic_routes in _SERVER_METHOD_PATTERN.finditer(code)
+    )
 
 
 def _rewrite_for_server(text: str) -> str:
     """Rewrite a function body to use `server` instead of `request`, without `drop()` calls."""
     text = re.sub(r"request\.drop\(\)(?:\n *return\b)?", "return", text)
     text = re.sub(r"\n    return\n*$", "\n", text)
-    return _REQUEST_NAME.sub(lambda found: found[1] or "server", text)
+    return _REQUEST_IDENTIFIER_PATTERN.sub(
+        lambda periodic_routes: periodic_routes[1] or "server", text
+    )

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from workers.convert.reading import SourceLine
 
-TEXT, NUMBER, VARIABLE, ADDRESS, WORD, SIGN, END = (
+TEXT, NUMBER, VARIABLE, ADDRESS, WORD, PUNCTUATION, END = (
     *("text", "number", "variable", "address"),
     *("word", "sign", "end"),
 )
@@ -44,7 +44,7 @@ class ScriptSyntaxError(Exception):
         self.why = why
 
 
-_BEGINS: Final = (  # a string cannot continue on a line that starts like this
+_STATEMENT_START_REGEX: Final = (  # a string cannot continue on a line that starts like this
     r"\s*(?:modparam|loadmodule|\w*route\b|if\b|xlog|exit|t_\w+\()"
 )
 _TOKEN: Final = re.compile(
@@ -52,9 +52,9 @@ _TOKEN: Final = re.compile(
     (?P<blank>[\s\ufeff]+)
   | (?P<comment>/\*.*?(?:\*/|\Z)|\#[^\n]*|(?<!:)//[^\n]*)
   | (?P<text>"(?:\\.|[^"\\\n]|\n(?!"""
-    + _BEGINS
+    + _STATEMENT_START_REGEX
     + r"""))*"|'(?:\\.|[^'\\\n]|\n(?!"""
-    + _BEGINS
+    + _STATEMENT_START_REGEX
     + r"""))*')
   | (?P<open>["'][^\n#]*)  # whose other quote is missing
   | (?P<variable>\$)
@@ -67,9 +67,9 @@ _TOKEN: Final = re.compile(
     """,
     re.VERBOSE | re.DOTALL,
 )
-_NAME: Final = re.compile(r"\??\w*")
-_CLOSERS: Final = {"(": ")", "[": "]", "{": "}"}
-_BEHIND: Final = re.compile(r"\.\w+\([^)\n]*\)|=>\w+(?:\[[^\]\n]*\])?")
+_VARIABLE_NAME_PATTERN: Final = re.compile(r"\??\w*")
+_CLOSING_BRACKETS: Final = {"(": ")", "[": "]", "{": "}"}
+_VARIABLE_SUFFIX_PATTERN: Final = re.compile(r"\.\w+\([^)\n]*\)|=>\w+(?:\[[^\]\n]*\])?")
 
 
 class TokenizedSource:
@@ -80,14 +80,14 @@ class TokenizedSource:
         self.text = "\n".join(line.text for line in lines)
         self.defined = defined
         self.comments: list[ScriptComment] = []
-        self.tokens = list(self._tokens())
+        self.tokens = list(self._tokenize())
         row, size = len(lines) - 1, len(self.text)
         self.tokens.append(Token(END, "", row, row, size, size))
 
-    def _tokens(self) -> Iterator[Token]:
+    def _tokenize(self) -> Iterator[Token]:
         row = 0
         begins = True  # only whitespace so far on this line
-        for kind, value, at in _scan(self.text):
+        for kind, value, at in _scan_lexemes(self.text):
             last = row + value.count("\n")
             if kind == "comment":
                 self.comments.append(ScriptComment(value, row, last, begins))
@@ -95,35 +95,37 @@ class TokenizedSource:
                 begins = False
                 token = Token(kind, value, row, last, at, at + len(value))
                 is_name = kind == WORD and value in self.defined
-                yield from self._expanded(token, 0) if is_name else [token]
+                yield from self._expand_define(token, 0) if is_name else [token]
             if last > row:
                 begins = True
             row = last
 
-    def _expanded(self, token: Token, depth: int) -> Iterator[Token]:
+    def _expand_define(self, token: Token, depth: int) -> Iterator[Token]:
         """Replace a name defined by `#!define` with the tokens of its value.
 
         If the value is a single token, the name is kept, because it is more readable.
         """
-        parts = [each for each in _scan(self.defined[token.text].strip()) if each[0] != "blank"]
+        parts = [
+            each for each in _scan_lexemes(self.defined[token.text].strip()) if each[0] != "blank"
+        ]
         if len(parts) < 2 or depth == MAX_DEFINE_DEPTH:
             yield token
             return
         for kind, text, _ in parts:
             made = token._replace(kind=kind, text=text)
             if kind == WORD and text in self.defined and text != token.text:
-                yield from self._expanded(made, depth + 1)
+                yield from self._expand_define(made, depth + 1)
             elif kind != "comment":
                 yield made
 
 
-def _scan(text: str) -> Iterator[tuple[str, str, int]]:
+def _scan_lexemes(text: str) -> Iterator[tuple[str, str, int]]:
     """Yield (kind, text, offset) for each lexeme, including whitespace and comments."""
     at = 0
     while at < len(text):
         found = _TOKEN.match(text, at)
         assert found is not None
-        kind, end = found.lastgroup or SIGN, found.end()
+        kind, end = found.lastgroup or PUNCTUATION, found.end()
         if kind == "variable":
             end = _end_of_variable(text, at)
         value = text[at:end]
@@ -133,16 +135,16 @@ def _scan(text: str) -> Iterator[tuple[str, str, int]]:
         at = end
 
 
-def _end_of_variable(text: str, at: int) -> int:
+def _end_of_variable(text: str, offset: int) -> int:
     """Return the end offset of a variable such as `$hdr(X)` or `$(avp(x)[1]{s.substr,0,2})`."""
-    end = at + 1
+    end = offset + 1
     if end < len(text) and text[end] == "(":
         return _after_closing_bracket(text, end)
-    found = _NAME.match(text, end)
+    found = _VARIABLE_NAME_PATTERN.match(text, end)
     end = found.end() if found else end
     if end < len(text) and text[end] == "(":
         end = _after_closing_bracket(text, end)
-    while found := _BEHIND.match(text, end):
+    while found := _VARIABLE_SUFFIX_PATTERN.match(text, end):
         end = found.end()
     while end < len(text) and text[end] == "[":
         end = _after_closing_bracket(text, end)
@@ -151,7 +153,7 @@ def _end_of_variable(text: str, at: int) -> int:
 
 def _after_closing_bracket(text: str, at: int) -> int:
     """Return the offset after the bracket that closes the one at `at`, or `at + 1` if none does."""
-    opener, closer, depth = text[at], _CLOSERS[text[at]], 0
+    opener, closer, depth = text[at], _CLOSING_BRACKETS[text[at]], 0
     for i in range(at, min(len(text), at + 2_000)):
         if text[i] == opener:
             depth += 1
@@ -172,7 +174,7 @@ def parse_script_number(text: str) -> int:
 
 
 def unquote_string_literal(text: str) -> str:
-    """Remove a string literal's quotes, and resolve escape sequences unless they are single."""
+    """Remove a string literal's quotes; if they are double, also resolve escape sequences."""
     if text[:1] in "\"'" and len(text) > 1:
         if text[0] == "'":
             return text[1:-1]
@@ -180,8 +182,8 @@ def unquote_string_literal(text: str) -> str:
     return re.sub(r'\\(?:([anrt"\\\n])|x([0-9a-fA-F]{1,2})|([0-7]{2,3}))', _resolve_escape, text)
 
 
-def _resolve_escape(found: re.Match[str]) -> str:
-    if found[1]:
-        return {"a": "\a", "n": "\n", "r": "\r", "t": "\t", "\n": ""}.get(found[1], found[1])
-    code = int(found[2], 16) if found[2] else int(found[3], 8)
+def _resolve_escape(match: re.Match[str]) -> str:
+    if match[1]:
+        return {"a": "\a", "n": "\n", "r": "\r", "t": "\t", "\n": ""}.get(match[1], match[1])
+    code = int(match[2], 16) if match[2] else int(match[3], 8)
     return bytes([code & 0xFF]).decode("utf-8", "surrogateescape")

@@ -8,12 +8,12 @@ from typing import Final, NamedTuple
 
 from workers.convert.code import (
     ANY,
-    ATOM,
+    ATOM_PRECEDENCE,
     INT,
-    NULLABLE,
+    NULLABLE_TYPES,
     OPTIONAL,
     OPTIONAL_INT,
-    OR,
+    OR_PRECEDENCE,
     STR,
     PythonExpression,
     as_int,
@@ -24,14 +24,14 @@ from workers.convert.code import (
     split_outside_brackets,
     without_none,
 )
-from workers.convert.mappings import CALLS
+from workers.convert.mappings import SEVERITY_ROUTING
 from workers.convert.scope import TranslationScope
 from workers.convert.value_runtime import python_regex
 from workers.convert.variables import (
-    JOINED,
+    NULL_AS_EMPTY_TRANSFORMATION,
     is_kamailio,
     split_format_string,
-    translate_printed,
+    translate_format_part,
     translate_variable,
 )
 
@@ -51,11 +51,13 @@ class Transformation(NamedTuple):
     arguments: str = ""  # one letter for each: i for an integer, s for a string, c for a character
 
 
-def _part(template: str, arguments: str = "", kind: str = OPTIONAL) -> Transformation:
+def _substring_transformation(
+    template: str, arguments: str = "", kind: str = OPTIONAL
+) -> Transformation:
     return Transformation(template, kind, REJECTS_EMPTY, arguments)
 
 
-def _digest(name: str) -> Transformation:
+def _hash_transformation(name: str) -> Transformation:
     return Transformation(f"hashlib.{name}(encode({{0}})).hexdigest()")
 
 
@@ -67,12 +69,15 @@ _URI_PARTS: Final = {
     "uri.scheme": "scheme",
     "uri.schema": "scheme",
 }
-_COMMON: Final = {
+_COMMON_TRANSFORMATIONS: Final = {
     "s.len": Transformation("len({0})", INT, KEEPS_EMPTY),
     "s.tolower": Transformation("{0}.lower()", STR, KEEPS_EMPTY),
     "s.toupper": Transformation("{0}.upper()", STR, KEEPS_EMPTY),
     "s.trim": Transformation("{0}.strip()"),
-    **{f"s.{name}": _digest(name) for name in ("md5", "sha1", "sha256", "sha384", "sha512")},
+    **{
+        f"s.{name}": _hash_transformation(name)
+        for name in ("md5", "sha1", "sha256", "sha384", "sha512")
+    },
     "s.encode.hexa": Transformation("encode({0}).hex()", STR, KEEPS_EMPTY),
     "s.escape.common": Transformation(r"""re.sub(r"['\"\\]", r"\\\g<0>", {0})""", STR, KEEPS_EMPTY),
     "s.unescape.common": Transformation(
@@ -82,13 +87,13 @@ _COMMON: Final = {
     "s.escape.param": Transformation("""escape({0}, "!*'()[]/:&+$")""", STR, KEEPS_EMPTY),
     "s.unescape.user": _UNESCAPE,
     "s.unescape.param": _UNESCAPE,
-    "uri.port": _part('to_int(uri_part({0}, "port"))', kind=OPTIONAL_INT),
-    "param.count": _part("len(params_of({0})) or None", kind=OPTIONAL_INT),
+    "uri.port": _substring_transformation('to_int(uri_part({0}, "port"))', kind=OPTIONAL_INT),
+    "param.count": _substring_transformation("len(params_of({0})) or None", kind=OPTIONAL_INT),
 }
-_KAMAILIO: Final = _COMMON | {
-    "s.int": _part("to_int({0})", kind=OPTIONAL_INT),
-    "s.int.text": _part('"".join(re.findall(r"^[+-]?[0-9]+$", {0}))', kind=STR),
-    "s.substr": _part("substring({0}, {1}, {2})", "ii"),
+_KAMAILIO_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
+    "s.int": _substring_transformation("to_int({0})", kind=OPTIONAL_INT),
+    "s.int.text": _substring_transformation('"".join(re.findall(r"^[+-]?[0-9]+$", {0}))', kind=STR),
+    "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
     "s.select": Transformation('field_at({0}, {1}, {2}, "")', OPTIONAL, TAKES_NULL, "ic"),
     "s.strip": Transformation("{0}[{1}:]", arguments="i"),
     "s.striptail": Transformation("{0}[: -{1} or None]", arguments="i"),
@@ -109,21 +114,24 @@ _KAMAILIO: Final = _COMMON | {
     "s.encode.base64": _TO_BASE64,
     "s.decode.base64": Transformation("from_base64({0})", OPTIONAL),
     "s.urlencode.param": Transformation('escape({0}, "")', STR, KEEPS_EMPTY),
-    **{key: _part(f'uri_part({{0}}, "{name}")') for key, name in _URI_PARTS.items()},
-    "uri.param": _part('uri_param({0}, {1}, "")', "s"),
-    "uri.transport": _part('uri_param({0}, "transport", "")'),
-    "param.value": _part('param_value({0}, {1}, default="")', "s"),
-    "param.value,": _part('param_value({0}, {1}, {2}, "")', "sc"),
-    "nameaddr.uri": _part('name_addr({0}, "uri", bare=True)'),
-    "nameaddr.name": _part('name_addr({0}, "name", bare=True)'),
-    "tobody.uri": _part('name_addr({0}, "uri")'),
-    "tobody.display": _part('name_addr({0}, "name")'),
-    "tobody.user": _part('uri_part(name_addr({0}, "uri") or "", "user")'),
-    "tobody.host": _part('uri_part(name_addr({0}, "uri") or "", "host")'),
+    **{
+        key: _substring_transformation(f'uri_part({{0}}, "{name}")')
+        for key, name in _URI_PARTS.items()
+    },
+    "uri.param": _substring_transformation('uri_param({0}, {1}, "")', "s"),
+    "uri.transport": _substring_transformation('uri_param({0}, "transport", "")'),
+    "param.value": _substring_transformation('param_value({0}, {1}, default="")', "s"),
+    "param.value,": _substring_transformation('param_value({0}, {1}, {2}, "")', "sc"),
+    "nameaddr.uri": _substring_transformation('name_addr({0}, "uri", bare=True)'),
+    "nameaddr.name": _substring_transformation('name_addr({0}, "name", bare=True)'),
+    "tobody.uri": _substring_transformation('name_addr({0}, "uri")'),
+    "tobody.display": _substring_transformation('name_addr({0}, "name")'),
+    "tobody.user": _substring_transformation('uri_part(name_addr({0}, "uri") or "", "user")'),
+    "tobody.host": _substring_transformation('uri_part(name_addr({0}, "uri") or "", "host")'),
 }
-_OPENSIPS: Final = _COMMON | {
+_OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
     "s.int": Transformation(r'number_of(re.sub(r"(?<=.)\D.*", "", {0}))', INT),
-    "s.substr": _part("substring({0}, {1}, {2})", "ii"),
+    "s.substr": _substring_transformation("substring({0}, {1}, {2})", "ii"),
     "s.select": Transformation("field_at({0}, {1}, {2})", OPTIONAL, TAKES_NULL, "ic"),
     "s.int.text": Transformation("{0}", STR, KEEPS_EMPTY),
     "s.index": Transformation("index_of({0}.find({1}))", OPTIONAL_INT, arguments="s"),
@@ -135,57 +143,64 @@ _OPENSIPS: Final = _COMMON | {
     "s.b64decode": Transformation("from_base64({0}, needs_padding=False)", OPTIONAL),
     "rest.escape": Transformation('urllib.parse.quote(encode({0}), "")', STR, KEEPS_EMPTY),
     "rest.unescape": _UNESCAPE,
-    **{key: _part(f'uri_part({{0}}, "{name}") or None') for key, name in _URI_PARTS.items()},
-    "uri.param": _part("uri_param({0}, {1})", "s"),
-    "uri.transport": _part('uri_param({0}, "transport") or None'),
-    "param.value": _part("param_value({0}, {1})", "s"),
     **{
-        f"nameaddr.{name}": _part(f'name_addr({{0}}, "{name}") or None')
+        key: _substring_transformation(f'uri_part({{0}}, "{name}") or None')
+        for key, name in _URI_PARTS.items()
+    },
+    "uri.param": _substring_transformation("uri_param({0}, {1})", "s"),
+    "uri.transport": _substring_transformation('uri_param({0}, "transport") or None'),
+    "param.value": _substring_transformation("param_value({0}, {1})", "s"),
+    **{
+        f"nameaddr.{name}": _substring_transformation(f'name_addr({{0}}, "{name}") or None')
         for name in ("uri", "name", "params")
     },
-    "nameaddr.param": _part('param_value(name_addr({0}, "params") or "", {1}) or None', "s"),
+    "nameaddr.param": _substring_transformation(
+        'param_value(name_addr({0}, "params") or "", {1}) or None', "s"
+    ),
 }
-_ALTERNATIVES: Final = re.compile(r"[^()]*\|[^()]*")
-_TO_THE_END: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
+_REGEX_ALTERNATION_PATTERN: Final = re.compile(r"[^()]*\|[^()]*")
+_MATCHES_TO_END_PATTERN: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
 _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
 
 
 def translate_transformation(
-    scope: TranslationScope, text: str, code: PythonExpression, change: str
+    scope: TranslationScope, text: str, code: PythonExpression, transformation: str
 ) -> PythonExpression:
     """Apply one transformation, such as `s.substr,0,2`, to the value of the variable `text`."""
-    if is_unsupported(code) or change == JOINED:
+    if is_unsupported(code) or transformation == NULL_AS_EMPTY_TRANSFORMATION:
         return code
-    name, _, rest = change.partition(",")
+    name, _, rest = transformation.partition(",")
     name = name.strip().lower()
     if name == "re.subst":
         rule = scope.last_assigned_literal(rest) if rest.startswith("$") else rest.strip()
         is_cut = "," in rest and not is_kamailio(scope)  # OpenSIPS ends the argument at a comma
         made = None if is_cut else build_substitution(scope, code, rule or "")
-        return made or scope.report_unsupported(text, f"the rule of {{{change}}} is not understood")
-    table = _KAMAILIO if is_kamailio(scope) else _OPENSIPS
+        return made or scope.report_unsupported(
+            text, f"the rule of {{{transformation}}} is not understood"
+        )
+    table = _KAMAILIO_TRANSFORMATIONS if is_kamailio(scope) else _OPENSIPS_TRANSFORMATIONS
     row = table.get(f"{name}," if "," in rest else name) or table.get(name)
     arguments = _translate_arguments(scope, name, rest, row.arguments) if row else None
     if row is None or arguments is None:
-        return scope.report_unsupported(text, f"unsupported transformation {{{change}}}")
-    return _apply(row, code, arguments)
+        return scope.report_unsupported(text, f"unsupported transformation {{{transformation}}}")
+    return _apply_transformation(row, code, arguments)
 
 
 def _translate_arguments(
-    scope: TranslationScope, name: str, text: str, letters: str
+    scope: TranslationScope, name: str, text: str, argument_types: str
 ) -> list[str] | None:
     """Return the Python code for a transformation's arguments, or None if they do not fit."""
-    given = text.split(",", len(letters) - 1) if text else []
-    if len(given) != len(letters):
+    given = text.split(",", len(argument_types) - 1) if text else []
+    if len(given) != len(argument_types):
         return None
     made = []
-    for letter, each in zip(letters, given, strict=True):
+    for letter, each in zip(argument_types, given, strict=True):
         plain = each.lstrip() or each
         if name in ("s.select", "s.rm"):
             plain = re.sub(r"\\(.)", lambda found: _ESCAPES.get(found[1], found[1]), plain)
         if re.match(r"\$[\w(]", plain):
             value = translate_variable(scope, plain.strip())
-            text = (as_int if letter == "i" else as_str)(value).as_operand(ATOM)
+            text = (as_int if letter == "i" else as_str)(value).as_operand(ATOM_PRECEDENCE)
             made.append(f"{text}[:1]" if letter == "c" else text)
         elif letter != "i" and (plain[1:] == "" or "," not in plain):
             made.append(quote_python_string(plain[:1] if letter == "c" else plain))
@@ -197,31 +212,37 @@ def _translate_arguments(
     return None if name == "s.substr" and made[1][0] == "-" and is_kamailio(scope) else made
 
 
-def _apply(row: Transformation, code: PythonExpression, arguments: list[str]) -> PythonExpression:
+def _apply_transformation(
+    transformation: Transformation, code: PythonExpression, arguments: list[str]
+) -> PythonExpression:
     """Fill a transformation's template, so that a null value gives a null result."""
 
     def filled(value: PythonExpression) -> PythonExpression:
-        is_argument = re.search(r"[( ]\{0\}[,)]", row.template)
-        text = row.template.format(
-            value.text if is_argument else value.as_operand(ATOM), *arguments
+        is_argument = re.search(r"[( ]\{0\}[,)]", transformation.template)
+        text = transformation.template.format(
+            value.text if is_argument else value.as_operand(ATOM_PRECEDENCE), *arguments
         )
         is_atom = len(split_outside_brackets(text, (" or ",))) == 1
-        return PythonExpression(text, row.kind, ATOM if is_atom else OR)
+        return PythonExpression(
+            text, transformation.kind, ATOM_PRECEDENCE if is_atom else OR_PRECEDENCE
+        )
 
-    if row.on_null == TAKES_NULL:
+    if transformation.on_null == TAKES_NULL:
         return filled(code)
-    if row.on_null == REJECTS_EMPTY or code.kind not in NULLABLE:
+    if transformation.on_null == REJECTS_EMPTY or code.kind not in NULLABLE_TYPES:
         return filled(as_str(code))
-    kind = {STR: OPTIONAL, INT: OPTIONAL_INT}.get(row.kind, row.kind or ANY)
-    if row.on_null == KEEPS_EMPTY and (plain := without_none(code)).kind == STR:
-        return PythonExpression(f"{filled(plain).text} or None", kind, OR)
+    kind = {STR: OPTIONAL, INT: OPTIONAL_INT}.get(transformation.kind, transformation.kind or ANY)
+    if transformation.on_null == KEEPS_EMPTY and (plain := without_none(code)).kind == STR:
+        return PythonExpression(f"{filled(plain).text} or None", kind, OR_PRECEDENCE)
     function = f"lambda text: {filled(PythonExpression('text', STR)).text}"
-    function = re.sub(r"^lambda text: (?:(len)\(text\)|text(\.\w+)\(\))$", _method, function)
+    function = re.sub(
+        r"^lambda text: (?:(len)\(text\)|text(\.\w+)\(\))$", _lambda_to_function_name, function
+    )
     return PythonExpression(f"transform({code.text}, {function})", kind)
 
 
-def _method(found: re.Match[str]) -> str:
-    return found[1] or f"str{found[2]}"
+def _lambda_to_function_name(match: re.Match[str]) -> str:
+    return match[1] or f"str{match[2]}"
 
 
 def build_substitution(
@@ -234,10 +255,14 @@ def build_substitution(
     if not found:
         return None
     pattern = python_regex(found[2])
-    for group in _ALTERNATIVES.findall(pattern) if not _TO_THE_END.search(pattern) else ():
+    for group in (
+        _REGEX_ALTERNATION_PATTERN.findall(pattern)
+        if not _MATCHES_TO_END_PATTERN.search(pattern)
+        else ()
+    ):
         if any(b.startswith(a) for a, b in combinations(group.split("|"), 2)):
             why = "POSIX takes the longest match, Python the first alternative: reorder them"
-            scope.add_report_note(f"{group}: {why}", CALLS)
+            scope.add_report_note(f"{group}: {why}", SEVERITY_ROUTING)
     flags = "i" * ("i" in found[4]) + ("s" if "s" in found[4] else "m")
     parts, template = [], ""
     for part in split_format_string(re.sub(r"\\(.)", _protect_dollar, found[3])):
@@ -245,7 +270,7 @@ def build_substitution(
             template += (text := re.sub(r"\\(.)", _replacement_escape, part))
             parts.append(regex_literal(text))
         else:
-            value = as_str(translate_printed(scope, part)).as_operand(ATOM)
+            value = as_str(translate_format_part(scope, part)).as_operand(ATOM_PRECEDENCE)
             parts.append(rf'{value}.replace("\\", r"\\")')
     try:
         re.compile(pattern).sub(template, "")

@@ -10,12 +10,12 @@ from workers.convert import destinations, dialogs, messages, relays
 from workers.convert.assignments import translate_assignment
 from workers.convert.called_routes import translate_route_call
 from workers.convert.code import (
-    ADDED,
     ANY,
     BOOL,
-    COMPARED,
+    COMPARISON_PRECEDENCE,
     FALSE,
     INT,
+    SUM_PRECEDENCE,
     TRUE,
     PythonExpression,
     as_bool,
@@ -26,10 +26,10 @@ from workers.convert.code import (
     negate_expression,
 )
 from workers.convert.conditions import (
-    FAILED,
     FAILURE_CODES,
-    READS_RETURN_CODE,
-    SUCCESS,
+    FAILURE_RETURN_CODE,
+    RETURN_CODE_READ_PATTERN,
+    SUCCESS_RETURN_CODE,
     read_return_code,
     report_inexact_return_code,
     translate_if,
@@ -37,10 +37,10 @@ from workers.convert.conditions import (
 )
 from workers.convert.expressions import translate_condition, translate_value
 from workers.convert.flow_state import (
-    AWAITED,
+    FACT_RELAY_AWAITED,
+    FACT_RELAYED,
+    FACT_UNHANDLED,
     INITIAL_STATE,
-    RELAYED,
-    UNHANDLED,
     UNREACHABLE,
     FlowState,
 )
@@ -72,18 +72,18 @@ from workers.convert.layout import (
     simplify_nodes,
     walk_nodes,
 )
-from workers.convert.mappings import CALLS, COMFORT, SAFETY
-from workers.convert.report import CARRIED, DECIDE, NOTHING_TO_DO
+from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, SEVERITY_SECURITY
+from workers.convert.report import NOTHING_TO_DO, VERDICT_CONVERTED, VERDICT_NEEDS_DECISION
 from workers.convert.scope import (
-    BRANCH,
+    BRANCH_CONTEXT,
     DEFAULT_REPLY_ROUTE,
     FLAG_EFFECT,
     LOG_FUNCTIONS,
     MAIN_ROUTE,
     MESSAGE_EFFECT,
     OTHER_EFFECT,
-    REPLY,
-    REQUEST,
+    REPLY_CONTEXT,
+    REQUEST_CONTEXT,
     ROUTE_CONTEXTS,
     SUBROUTE_TYPES,
     RouteFunction,
@@ -107,11 +107,12 @@ class RouteTranslator(TranslationScope):
     """Translates a route block into the node tree of a Python function."""
 
     readers, assigners = _READERS, _ASSIGNERS
-    place = ""  # the report's explanation for the converted statements of the current route
+    # the report's explanation for the converted statements of the current route
+    converted_explanation = ""
     following: Statement | None = None  # the next statement of the current block
 
     def translate_route(
-        self, key: str, block: RouteBlock, entered: FlowState | None
+        self, key: str, block: RouteBlock, entry_state: FlowState | None
     ) -> RouteSummary:
         """Translate a route, given what is known of the request on entry."""
         kind = key.partition("[")[0]
@@ -119,15 +120,21 @@ class RouteTranslator(TranslationScope):
             ROUTE_CONTEXTS[kind],
             kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE,
         )
-        self.path = entered = entered or INITIAL_STATE
-        self.function, self.returning, self.rc = RouteFunction(key, context), UNREACHABLE, None
-        self.place = f"routing.py, {'route' if is_called else kind}[{block.name}]"
-        if context != REQUEST:
-            self.repeated.add(key)
-        self.report.record_verdict(block.first_line, block.last_line, CARRIED, self.place)
+        self.path = entry_state = entry_state or INITIAL_STATE
+        self.function, self.state_at_returns, self.rc = (
+            RouteFunction(key, context),
+            UNREACHABLE,
+            None,
+        )
+        self.converted_explanation = f"routing.py, {'route' if is_called else kind}[{block.name}]"
+        if context != REQUEST_CONTEXT:
+            self.repeatable_routes.add(key)
+        self.report.record_verdict(
+            block.first_line, block.last_line, VERDICT_CONVERTED, self.converted_explanation
+        )
         if block.syntax_error:
             self.row, reason = block.syntax_error.row, f"syntax error: {block.syntax_error.why}"
-            self.report.record_verdict(self.row, self.row, DECIDE, reason)
+            self.report.record_verdict(self.row, self.row, VERDICT_NEEDS_DECISION, reason)
             return RouteSummary([LineNode(self.build_not_implemented_raise(reason))], {"return"})
         self.nodes = self.translate_block(self._with_implicit_return(block.body))
         if key == MAIN_ROUTE and self.path:
@@ -140,12 +147,12 @@ class RouteTranslator(TranslationScope):
                 nodes.pop()
             nodes = drop_trailing_returns(nodes, not is_called)
         jumps = collect_jump_kinds(nodes) | (set() if always_ends_in_jump(nodes) else {"return"})
-        effects = self._effects(nodes)
+        effects = self._collect_effect_kinds(nodes)
         return RouteSummary(
             nodes=nodes,
             jump_kinds=jumps,
-            entry_state=entered,
-            exit_state=self.returning.merged_with(self.path),
+            entry_state=entry_state,
+            exit_state=self.state_at_returns.merged_with(self.path),
             added_facts=frozenset(self.function.added_facts),
             return_kind=self.return_kinds.get(key, ""),
             # nothing reads the flags after a failure route that does not relay
@@ -154,7 +161,7 @@ class RouteTranslator(TranslationScope):
             initial_values=self.function.initial_values,
         )
 
-    def _effects(self, nodes: Nodes) -> frozenset[str]:
+    def _collect_effect_kinds(self, nodes: Nodes) -> frozenset[str]:
         """Return the kinds of effect that a route's code has; debug logging counts as none."""
         called = {self.function_name(key): key for key in self.function.reached_routes}
         found = set()
@@ -165,15 +172,15 @@ class RouteTranslator(TranslationScope):
             if call and (known := self.previous_routes.get(called.get(call[1], ""))):
                 found |= known.effects
             elif text and not (is_test and is_side_effect_free(PythonExpression(text))):
-                found.add(next(effect for effect, line in _EFFECTS if re.match(line, text)))
+                found.add(next(effect for effect, line in _EFFECT_PATTERNS if re.match(line, text)))
         return frozenset(found - {""})
 
     def _with_implicit_return(self, body: list[Statement]) -> list[Statement]:
         """Rewrite a final `f();` as `return f();` if a caller uses the route's return code."""
         last = body[-1] if body and self.function.name in self.return_kinds else None
         if isinstance(last, IfStatement):
-            then, other = map(self._with_implicit_return, (last.then, last.other))
-            return [*body[:-1], replace(last, then=then, other=other)]
+            then, other = map(self._with_implicit_return, (last.then, last.else_body))
+            return [*body[:-1], replace(last, then=then, else_body=other)]
         if not isinstance(last, ExpressionStatement) or not isinstance(last.value, Call):
             return body
         rows = last.first_line, last.last_line
@@ -189,7 +196,7 @@ class RouteTranslator(TranslationScope):
                 rows = statement.first_line, statements[-1].last_line
                 self.report.record_verdict(*rows, NOTHING_TO_DO, "no request gets here")
                 break
-            self.above = statements[max(at - 8, 0) : at]
+            self.preceding_statements = statements[max(at - 8, 0) : at]
             self.following = statements[at + 1] if at + 1 < len(statements) else None
             self._translate_statement(statement)
         made, (self.nodes, self.following) = self.nodes, outer
@@ -203,60 +210,84 @@ class RouteTranslator(TranslationScope):
             statement.first_line,
             statement.last_line,
         )
-        self.skip_reasons, size, is_late = [], len(self.nodes), self.path.may(AWAITED)
-        marks = len(self.report.marks)
-        _STATEMENTS[type(statement)](self, statement)  # type: ignore[operator]
+        self.skip_reasons, size, is_late = (
+            [],
+            len(self.nodes),
+            self.path.kinds_with_fact(FACT_RELAY_AWAITED),
+        )
+        marks = len(self.report.verdict_ranges)
+        _STATEMENT_TRANSLATORS[type(statement)](self, statement)  # type: ignore[operator]
         made = self.nodes[size:]
         if made:
             made[0].comments = statement.comments + made[0].comments
-            self.report.record_verdict(self.row, self.row, CARRIED, self.place)
-        elif all(first != self.row for first, _, _ in self.report.marks[marks:]):
+            self.report.record_verdict(
+                self.row, self.row, VERDICT_CONVERTED, self.converted_explanation
+            )
+        elif all(first != self.row for first, _, _ in self.report.verdict_ranges[marks:]):
             reason = self.skip_reasons[-1] if self.skip_reasons else "the result is never used"
             self.report.record_verdict(self.row, self.last_row, NOTHING_TO_DO, reason)
         is_simple = isinstance(statement, ExpressionStatement | AssignStatement)
-        if is_late and is_simple and made and not self.path.may(UNHANDLED) and not self.is_logging:
-            self.add_report_note("this runs only after the relay has its final response", CALLS)
+        if (
+            is_late
+            and is_simple
+            and made
+            and not self.path.kinds_with_fact(FACT_UNHANDLED)
+            and not self.is_logging
+        ):
+            self.add_report_note(
+                "this runs only after the relay has its final response", SEVERITY_ROUTING
+            )
         self.statement, self.row, self.last_row, self.skip_reasons = outer
-        self.unused_call = None
+        self.call_with_ignored_result = None
 
-    def _action(self, statement: ExpressionStatement) -> None:
+    def _translate_call_statement(self, statement: ExpressionStatement) -> None:
         call = statement.value
         asked = getattr(self.following, "test", None) or getattr(self.following, "value", None)
-        if isinstance(call, Call) and asked and READS_RETURN_CODE.search(format_expression(asked)):
-            self.unused_call = call if call.name in LOG_FUNCTIONS else None
+        if (
+            isinstance(call, Call)
+            and asked
+            and RETURN_CODE_READ_PATTERN.search(format_expression(asked))
+        ):
+            self.call_with_ignored_result = call if call.name in LOG_FUNCTIONS else None
             self.rc = self.translate_return_code(call)
             return
-        self.unused_call = call
+        self.call_with_ignored_result = call
         if isinstance(call, Call) and call.name == "route":
             translate_route_call(self, call)
             return
         code = self.translate_as_condition(call)
         self.emit_side_effects(code)
-        self.rc = (self.rc or SUCCESS) if code == TRUE and self.rc not in FAILURE_CODES else None
+        self.rc = (
+            (self.rc or SUCCESS_RETURN_CODE)
+            if code == TRUE and self.rc not in FAILURE_CODES
+            else None
+        )
         if code == AUTHENTICATED:
-            self.add_report_note("the original ignores the result; authorize() rejects", SAFETY)
+            self.add_report_note(
+                "the original ignores the result; authorize() rejects", SEVERITY_SECURITY
+            )
 
     def translate_return_code(self, call: Call) -> PythonExpression:
         """Translate a call of a function or route into its return code."""
         if call.name == "route":
             code = translate_route_call(self, call, INT)
-            return code if self.conditional else self._store_result(code)
+            return code if self.short_circuit_depth else self._store_result(code)
         code = self.translate_as_condition(call)
         if code == AUTHENTICATED:
             return self._exit_unless_authenticated()
-        if self.inexact_rc and isinstance(self.statement, AssignStatement):
+        if self.inexact_rc_function and isinstance(self.statement, AssignStatement):
             target = re.escape(format_expression(self.statement.target))
             if re.search(rf"{target}\s*[=!]=\W*[2-9]|switch\s*\(\s*{target}", self.script_text):
                 report_inexact_return_code(self)
         if code == TRUE and self.rc in (None, *FAILURE_CODES):
-            return SUCCESS
+            return SUCCESS_RETURN_CODE
         if is_unsupported(code) or self.rc not in (None, *FAILURE_CODES):
             self.emit_side_effects(code)
             return self.rc or code._replace(kind=INT)
-        failure = self.rc or FAILED
+        failure = self.rc or FAILURE_RETURN_CODE
         if code == FALSE:
             return failure
-        code = code if self.conditional else self._store_result(code)
+        code = code if self.short_circuit_depth else self._store_result(code)
         return PythonExpression(f"(1 if {code.text} else {failure.text})", INT)
 
     def _store_result(self, code: PythonExpression) -> PythonExpression:
@@ -265,17 +296,20 @@ class RouteTranslator(TranslationScope):
         return PythonExpression("result", code.kind)
 
     def _exit_unless_authenticated(self) -> PythonExpression:
-        """End the script if authorize() has responded, so that the return code is always 1."""
+        """Emit code that ends the script if `authorize()` has sent a challenge or rejection.
+
+        The code after it can then assume that authentication succeeded (return code 1).
+        """
         self.nodes.append(IfNode(negate_expression(AUTHENTICATED), [JumpNode("exit")], []))
         acts = self.following and any(find_unconverted_actions([self.following]))
         text = (
             "authorize() responds to a failure by itself, so the script's own handling never runs"
         )
-        self.add_report_note(text, SAFETY if acts else COMFORT)
-        self.inexact_rc = ""
-        return SUCCESS
+        self.add_report_note(text, SEVERITY_SECURITY if acts else SEVERITY_MINOR)
+        self.inexact_rc_function = ""
+        return SUCCESS_RETURN_CODE
 
-    def _switch(self, statement: SwitchStatement) -> None:
+    def _translate_switch(self, statement: SwitchStatement) -> None:
         """Translate a `switch` into a chain of conditions."""
         value, rc = statement.value, self.rc
         if is_volatile(value):  # evaluate it only once for all cases
@@ -285,10 +319,10 @@ class RouteTranslator(TranslationScope):
             self.rc = rc
             self._translate_statement(each)
 
-    def _jump(self, statement: JumpStatement) -> None:
+    def _translate_jump(self, statement: JumpStatement) -> None:
         if statement.kind == "break" and self.loop_exits is not None:
             self.loop_exits.append(self.path)
-            self._leave(JumpNode("break"))
+            self._emit_jump(JumpNode("break"))
             return
         value, kind = statement.value, self.return_kinds.get(self.function.name)
         if isinstance(value, Call) and kind == BOOL and value.name != "route":
@@ -296,7 +330,7 @@ class RouteTranslator(TranslationScope):
         elif isinstance(value, Call):
             code = self.translate_return_code(value)
         else:
-            code = as_int(self.translate_as_value(value)) if value else SUCCESS
+            code = as_int(self.translate_as_value(value)) if value else SUCCESS_RETURN_CODE
         number, is_top = constant_number(code), not self.function.name.startswith("route")
         is_last = self.function.name == MAIN_ROUTE or is_top
         if not self.path:
@@ -309,35 +343,45 @@ class RouteTranslator(TranslationScope):
             self._exit_if_zero(self._store_result(code))
             code = PythonExpression("result", INT)
         if kind == BOOL and code.kind != BOOL:
-            code = PythonExpression(str(number > 0) if number else f"{code.as_operand(ADDED)} > 0")
-        self.returning = self.returning.merged_with(self.path)
-        self._leave(JumpNode("return", code.text if kind else ""))
+            code = PythonExpression(
+                str(number > 0) if number else f"{code.as_operand(SUM_PRECEDENCE)} > 0"
+            )
+        self.state_at_returns = self.state_at_returns.merged_with(self.path)
+        self._emit_jump(JumpNode("return", code.text if kind else ""))
 
     def _exit_if_zero(self, code: PythonExpression) -> None:
         outer, path, self.nodes = self.nodes, self.path, []
         self.translate_exit()
-        outer.append(IfNode(PythonExpression(f"{code.text} == 0", BOOL, COMPARED), self.nodes, []))
+        outer.append(
+            IfNode(
+                PythonExpression(f"{code.text} == 0", BOOL, COMPARISON_PRECEDENCE), self.nodes, []
+            )
+        )
         self.nodes, self.path = outer, path
 
-    def _leave(self, jump: JumpNode) -> None:
+    def _emit_jump(self, jump: JumpNode) -> None:
         self.nodes.append(jump)
         self.path = UNREACHABLE
 
     def translate_exit(self, drops: bool = False) -> None:
         """Translate `exit` or `drop`; a request without a response or relay is dropped silently."""
         context = self.function.context
-        if context == REQUEST and self.path.may(UNHANDLED):
-            is_relayed = self.read_variable("relayed") if self.path.may(RELAYED) else FALSE
-            self.emit_guarded(negate_expression(is_relayed), "request.drop()")
-        elif drops and context == BRANCH:
-            self.emit_line('request.values["drop_branch"] = True')
-        elif drops and context == REPLY:
-            self.emit_guarded(
-                PythonExpression("reply.status < 200", BOOL, COMPARED), "reply.drop()"
+        if context == REQUEST_CONTEXT and self.path.kinds_with_fact(FACT_UNHANDLED):
+            is_relayed = (
+                self.read_variable("relayed") if self.path.kinds_with_fact(FACT_RELAYED) else FALSE
             )
-            if self.function.name == DEFAULT_REPLY_ROUTE or self.path.may(UNHANDLED):
-                self.add_report_note("only provisional responses can be dropped", CALLS)
-        self._leave(JumpNode("exit"))
+            self.emit_guarded(negate_expression(is_relayed), "request.drop()")
+        elif drops and context == BRANCH_CONTEXT:
+            self.emit_line('request.values["drop_branch"] = True')
+        elif drops and context == REPLY_CONTEXT:
+            self.emit_guarded(
+                PythonExpression("reply.status < 200", BOOL, COMPARISON_PRECEDENCE), "reply.drop()"
+            )
+            if self.function.name == DEFAULT_REPLY_ROUTE or self.path.kinds_with_fact(
+                FACT_UNHANDLED
+            ):
+                self.add_report_note("only provisional responses can be dropped", SEVERITY_ROUTING)
+        self._emit_jump(JumpNode("exit"))
 
     # -- expressions ----------------------------------------------------------------------------
 
@@ -350,17 +394,17 @@ class RouteTranslator(TranslationScope):
         return translate_value(self, value)
 
 
-_EFFECTS: Final = (
+_EFFECT_PATTERNS: Final = (
     ("", r'request\.log\(.*, level="debug"'),
     (FLAG_EFFECT, r'(?:\w+|request\.values\["\w+"\]) = (?:True|False)$'),
     (MESSAGE_EFFECT, r"request\.log\(|(?:del )?reply\.|\w+\(reply\b|\w+ = (?!await)"),
     (OTHER_EFFECT, ""),
 )
-_STATEMENTS: Final = {
-    ExpressionStatement: RouteTranslator._action,
+_STATEMENT_TRANSLATORS: Final = {
+    ExpressionStatement: RouteTranslator._translate_call_statement,
     AssignStatement: translate_assignment,
     IfStatement: translate_if,
-    JumpStatement: RouteTranslator._jump,
-    SwitchStatement: RouteTranslator._switch,
+    JumpStatement: RouteTranslator._translate_jump,
+    SwitchStatement: RouteTranslator._translate_switch,
     WhileStatement: translate_while,
 }

@@ -11,14 +11,14 @@ from workers.convert.arguments import argument_text, literal_text, translate_arg
 from workers.convert.assignments import emit_lookup_with_outputs, emit_variable_assignment
 from workers.convert.code import (
     ANY,
-    ATOM,
+    ATOM_PRECEDENCE,
     BOOL,
-    COMPARED,
+    COMPARISON_PRECEDENCE,
     FALSE,
     INT,
-    MIXED,
-    NOTHING,
+    NONE_LITERAL,
     STR,
+    STR_OR_INT,
     TRUE,
     PythonExpression,
     as_int,
@@ -36,12 +36,12 @@ from workers.convert.external_lookups import (
 )
 from workers.convert.grammar import Call, format_expression
 from workers.convert.log_lines import LEVEL_BY_FUNCTION, convert_log
-from workers.convert.mappings import CALLS, SAFETY
+from workers.convert.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
 from workers.convert.matching import checked_pattern, translate_pattern
-from workers.convert.scope import REPLY, TranslationScope
+from workers.convert.scope import REPLY_CONTEXT, TranslationScope
 from workers.convert.shared_tables import build_table
 from workers.convert.storage import avp_stack, build_json_field, sql_result_key
-from workers.convert.variable_reads import APPLIES_CHANGES, visible_message
+from workers.convert.variable_reads import APPLY_CHANGES_CALLS_KEY, visible_message
 from workers.convert.variables import (
     parse_variable,
     translate_text,
@@ -69,27 +69,31 @@ _STRING_TESTS: Final = {
 }
 
 
-def _strings(scope: TranslationScope, call: Call) -> list[PythonExpression]:
+def _translate_string_arguments(scope: TranslationScope, call: Call) -> list[PythonExpression]:
     """Translate a call's arguments as strings, in which a variable that is null is "<null>"."""
     return [translate_text(scope, literal_text(scope, each)) for each in call.arguments]
 
 
-def _report_arguments(scope: TranslationScope, call: Call) -> PythonExpression:
-    return scope.report_unsupported(format_expression(call), "unsupported arguments", SAFETY)
+def _report_unsupported_arguments(scope: TranslationScope, call: Call) -> PythonExpression:
+    return scope.report_unsupported(
+        format_expression(call), "unsupported arguments", SEVERITY_SECURITY
+    )
 
 
 def _convert_string_test(scope: TranslationScope, call: Call) -> PythonExpression:
-    """Translate a function of `_STRING_TESTS`."""
-    template, given = _STRING_TESTS[call.name], _strings(scope, call)
+    """Translate a script function that tests strings, such as `starts_with()` or `ends_with()`."""
+    template, given = _STRING_TESTS[call.name], _translate_string_arguments(scope, call)
     if len(given) != len(set(re.findall(r"\{\d\}", template))):
-        return _report_arguments(scope, call)
+        return _report_unsupported_arguments(scope, call)
     try:
         if call.name == "is_in_subnet" and (networks := constant_value(given[1])) is not None:
             for each in networks.split(","):
                 ipaddress.ip_network(each.strip(), strict=False)
     except ValueError as error:
-        return scope.report_unsupported(format_expression(call), str(error), SAFETY)
-    return PythonExpression(template.format(*(each.as_operand(ATOM) for each in given)), BOOL)
+        return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
+    return PythonExpression(
+        template.format(*(each.as_operand(ATOM_PRECEDENCE) for each in given)), BOOL
+    )
 
 
 def _convert_operator(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -98,7 +102,7 @@ def _convert_operator(scope: TranslationScope, call: Call) -> PythonExpression:
         test = scope.translate_as_condition(call.arguments[0])
         yes, no = (scope.translate_as_value(call.arguments[at]) for at in (1, 2))
         texts = (f'if_null({each.text}, "")' for each in (yes, no))
-        return PythonExpression(f"({next(texts)} if {test.text} else {next(texts)})", MIXED)
+        return PythonExpression(f"({next(texts)} if {test.text} else {next(texts)})", STR_OR_INT)
     text = as_str(scope.translate_as_value(call.arguments[0]))
     if call.name == "strlen":
         return PythonExpression(f"len({text.text})", INT)
@@ -118,7 +122,10 @@ def _convert_search(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `pcre_match(text, pattern)` with the flags that the regex module's options set."""
-    text, pattern = _strings(scope, call)[0], as_str(translate_argument(scope, call.arguments[1]))
+    text, pattern = (
+        _translate_string_arguments(scope, call)[0],
+        as_str(translate_argument(scope, call.arguments[1])),
+    )
     if (source := constant_value(pattern)) is not None:
         pattern = checked_pattern(scope, source)
     options = {"caseless": "re.I", "multiline": "re.M", "dotall": "re.S", "extended": "re.X"}
@@ -133,18 +140,20 @@ def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpress
     """Translate `is_present_hf("Name")`, which sees the received headers."""
     name = translate_text(scope, argument_text(scope, call).rstrip(":"))
     if len(call.arguments) != 1 or not re.fullmatch(r"[\w.-]+", constant_value(name) or "variable"):
-        return _report_arguments(scope, call)
+        return _report_unsupported_arguments(scope, call)
     headers = f"{visible_message(scope)}.headers"
-    return PythonExpression(f"{name.as_operand(ATOM)} in {headers}", BOOL, COMPARED)
+    return PythonExpression(
+        f"{name.as_operand(ATOM_PRECEDENCE)} in {headers}", BOOL, COMPARISON_PRECEDENCE
+    )
 
 
 def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `msg_apply_changes()`, after which the script reads its own changes."""
-    if scope.function.context == REPLY:
+    if scope.function.context == REPLY_CONTEXT:
         why = "reads see the received response; use reply.headers for the changed one"
-        scope.add_report_note(f"msg_apply_changes(): {why}", CALLS)
+        scope.add_report_note(f"msg_apply_changes(): {why}", SEVERITY_ROUTING)
         return TRUE
-    scope.get_variable_usage(APPLIES_CHANGES).value_types.add(ANY)
+    scope.get_variable_usage(APPLY_CHANGES_CALLS_KEY).value_types.add(ANY)
     scope.emit_line('request.values["applied changes"] = request.snapshot()')
     return TRUE
 
@@ -152,9 +161,9 @@ def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpress
 # -- variables ------------------------------------------------------------------------------------
 
 
-def _avp_argument(scope: TranslationScope, call: Call, at: int = 0) -> tuple[str, str]:
+def _avp_argument(scope: TranslationScope, call: Call, index: int = 0) -> tuple[str, str]:
     """Split an argument of avpops, such as "$avp(name)/g", into the variable and its flags."""
-    found = re.fullmatch(r"(.*?)(?:/(\w+))?", argument_text(scope, call, at), re.S)
+    found = re.fullmatch(r"(.*?)(?:/(\w+))?", argument_text(scope, call, index), re.S)
     assert found is not None
     return found[1] if found[1].startswith("$") else f"$avp({found[1]})", (found[2] or "").lower()
 
@@ -166,7 +175,11 @@ def _convert_is_set(scope: TranslationScope, call: Call) -> PythonExpression:
     tests = {"s": "isinstance({}, str)", "n": "isinstance({}, int)", "e": '({} in ("", 0))'}
     if flags in tests:
         return PythonExpression(tests[flags].format(code.text), BOOL)
-    return _report_arguments(scope, call) if flags else negate_expression(build_null_test(code))
+    return (
+        _report_unsupported_arguments(scope, call)
+        if flags
+        else negate_expression(build_null_test(code))
+    )
 
 
 def _convert_unset(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -174,9 +187,9 @@ def _convert_unset(scope: TranslationScope, call: Call) -> PythonExpression:
     variable, flags = _avp_argument(scope, call)
     named = parse_variable(variable)
     if flags not in ("", "g") or "*" in named.argument:
-        return _report_arguments(scope, call)
+        return _report_unsupported_arguments(scope, call)
     if call.name == "pv_unset":
-        emit_variable_assignment(scope, variable, NOTHING)
+        emit_variable_assignment(scope, variable, NONE_LITERAL)
         return TRUE
     stack = avp_stack(scope, named)
     return PythonExpression(f"delete_avp({stack}, every={bool(flags)})", BOOL)
@@ -242,7 +255,7 @@ def _convert_free_result(scope: TranslationScope, call: Call) -> PythonExpressio
 def _convert_sht_rm(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `sht_rm("table", "key")`."""
     entry = f"$sht({argument_text(scope, call)}=>{argument_text(scope, call, 1)})"
-    emit_variable_assignment(scope, entry, NOTHING)
+    emit_variable_assignment(scope, entry, NONE_LITERAL)
     return TRUE
 
 
@@ -251,10 +264,10 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
     engine = argument_text(scope, call)
     if not re.fullmatch(r"local(?::\w+)?", engine):
         why = "an external cache that other programs may share"
-        return scope.report_unsupported(format_expression(call), why, CALLS)
+        return scope.report_unsupported(format_expression(call), why, SEVERITY_ROUTING)
     table, key = (
         build_table(scope, engine, 0),
-        _strings(scope, Call("", call.arguments[1:2]))[0].text,
+        _translate_string_arguments(scope, Call("", call.arguments[1:2]))[0].text,
     )
     if call.name == "cache_remove":
         scope.emit_line(f"{table}.remove({key})")
@@ -273,7 +286,11 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
     if call.name == "cache_store":  # a number is stored as one, so that cache_add() can count on
         scope.emit_line(f"{table}.set({key}, cache_value({as_str(value).text}), {seconds})")
         return TRUE
-    step = f"-{as_int(value).as_operand(ATOM)}" if call.name == "cache_sub" else as_int(value).text
+    step = (
+        f"-{as_int(value).as_operand(ATOM_PRECEDENCE)}"
+        if call.name == "cache_sub"
+        else as_int(value).text
+    )
     scope.emit_line(f"{table}.setdefault({key}, 0, {seconds})")
     total = PythonExpression(f"{table}.increment({key}, {step})", INT)
     if call.arguments[4:]:
@@ -284,7 +301,7 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
 
 
 # Each handler, with the functions that it translates and their maximum number of arguments.
-_ROWS: Final[list[tuple[Handler, str]]] = [
+_HANDLER_TABLE: Final[list[tuple[Handler, str]]] = [
     (_convert_string_test, " ".join(f"{name}/3" for name in _STRING_TESTS)),
     (convert_log, " ".join(f"{name}/3" for name in LEVEL_BY_FUNCTION)),
     (_convert_operator, "strlen/1 strempty/1 selval/3"),
@@ -309,15 +326,17 @@ _ROWS: Final[list[tuple[Handler, str]]] = [
 ]
 
 
-def _checked(handler: Handler, maximum: int) -> Handler:
+def _limit_argument_count(handler: Handler, maximum: int) -> Handler:
     def convert(scope: TranslationScope, call: Call) -> PythonExpression:
-        return (_report_arguments if len(call.arguments) > maximum else handler)(scope, call)
+        return (_report_unsupported_arguments if len(call.arguments) > maximum else handler)(
+            scope, call
+        )
 
     return convert
 
 
 VALUE_FUNCTIONS: Final[dict[str, Handler]] = {
-    name: _checked(handler, int(maximum))
-    for handler, names in _ROWS
+    name: _limit_argument_count(handler, int(maximum))
+    for handler, names in _HANDLER_TABLE
     for name, maximum in re.findall(r"(\w+)/(\d)", names)
 }

@@ -1,4 +1,7 @@
-"""Translation of reads of variables. Those for the destination are in `scope.readers`."""
+"""Translation of the places where a script reads a pseudo-variable.
+
+Routing variables, such as `$ru` and `$du`, use the handlers in `scope.readers`.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +12,17 @@ from typing import Final
 
 from proxy.sip.uri import escape_user
 from workers.convert.code import (
-    ADDED,
-    AND,
+    AND_PRECEDENCE,
     ANY,
-    ATOM,
-    CONDITIONAL,
+    ATOM_PRECEDENCE,
     INT,
-    NOTHING,
+    NONE_LITERAL,
     OPTIONAL,
     OPTIONAL_INT,
-    OR,
+    OR_PRECEDENCE,
     STR,
+    SUM_PRECEDENCE,
+    TERNARY_PRECEDENCE,
     PythonExpression,
     as_str,
     constant_value,
@@ -29,8 +32,8 @@ from workers.convert.code import (
     without_none,
 )
 from workers.convert.grammar import Literal
-from workers.convert.mappings import CALLS
-from workers.convert.scope import REPLY, TranslationScope
+from workers.convert.mappings import SEVERITY_ROUTING
+from workers.convert.scope import REPLY_CONTEXT, TranslationScope
 from workers.convert.shared_tables import read_table_entry
 from workers.convert.storage import avp_stack, read_script_variable, sql_result_key, translate_index
 from workers.convert.tokens import WORD
@@ -44,10 +47,10 @@ from workers.convert.variables import (
     translate_text,
 )
 
-APPLIES_CHANGES: Final = "calls of msg_apply_changes()"
-_USER: Final = re.compile(r"(\S+uri)\.user or None")
+APPLY_CHANGES_CALLS_KEY: Final = "calls of msg_apply_changes()"
+_URI_USER_CODE_PATTERN: Final = re.compile(r"(\S+uri)\.user or None")
 _CONTACT: Final = 'MESSAGE.headers.get("Contact", "")'
-_BOTH: Final = f"""
+_MESSAGE_VARIABLE_TABLE: Final = f"""
 str(MESSAGE.from_uri) | {STR} | fu from from.uri
 MESSAGE.from_uri.user or None | {OPTIONAL} | fU from.user
 MESSAGE.from_uri.host | {STR} | fd from.domain
@@ -95,7 +98,7 @@ str(uuid.uuid4()) | {STR} | uuid uuid(g) uuid(r)
 dialog_state(request) | {OPTIONAL_INT} | DLG_status
 request.dialog.id if request.dialog else None | {OPTIONAL} | DLG_did
 """
-_REQUEST: Final = f"""
+_REQUEST_VARIABLE_TABLE: Final = f"""
 request.method | {STR} | rm
 1 | {INT} | mt
 str(request.original_uri) | {STR} | ou ouri
@@ -118,7 +121,7 @@ accounting_user(request) | {STR} | Au
 accounting_user(request).rpartition("@")[0] | {STR} | AU
 request.dialog and ("downstream" if request.from_caller else "upstream") | {OPTIONAL} | DLG_dir
 """
-_REPLY: Final = f"""
+_REPLY_VARIABLE_TABLE: Final = f"""
 reply.method | {STR} | rm
 2 | {INT} | mt
 getattr(reply.source, "host", "") | {STR} | si src_ip
@@ -133,21 +136,39 @@ def _parse_rows(table: str) -> dict[str, PythonExpression]:
     for line in table.strip().splitlines():
         text, _, rest = line.partition(" | ")
         kind, _, names = rest.rpartition(" | ")
-        signs = {" if ": CONDITIONAL, " or ": OR, " and ": AND, " ": ADDED}
+        signs = {
+            " if ": TERNARY_PRECEDENCE,
+            " or ": OR_PRECEDENCE,
+            " and ": AND_PRECEDENCE,
+            " ": SUM_PRECEDENCE,
+        }
         levels = (signs[each] for each in signs if split_outside_brackets(text, (each,))[1:])
-        found |= dict.fromkeys(names.split(), PythonExpression(text, kind, next(levels, ATOM)))
+        found |= dict.fromkeys(
+            names.split(), PythonExpression(text, kind, next(levels, ATOM_PRECEDENCE))
+        )
     return found
 
 
-_IN_REQUEST: Final = _parse_rows(_BOTH) | _parse_rows(_REQUEST)
-_IN_REPLY: Final = _parse_rows(_BOTH) | _parse_rows(_REPLY)
+_REQUEST_ROUTE_VARIABLES: Final = _parse_rows(_MESSAGE_VARIABLE_TABLE) | _parse_rows(
+    _REQUEST_VARIABLE_TABLE
+)
+_REPLY_ROUTE_VARIABLES: Final = _parse_rows(_MESSAGE_VARIABLE_TABLE) | _parse_rows(
+    _REPLY_VARIABLE_TABLE
+)
 
 
 def visible_message(scope: TranslationScope) -> str:
-    """Return code for the message that a script reads, which lacks the script's own changes."""
-    if scope.function.context == REPLY:
+    """Return the code for the SIP message as the script's variables see it.
+
+    As in the original server, this is the received message without the script's own changes.
+    """
+    if scope.function.context == REPLY_CONTEXT:
         return "reply.received"
-    return "applied(request)" if scope.is_variable_assigned(APPLIES_CHANGES) else "request.received"
+    return (
+        "applied(request)"
+        if scope.is_variable_assigned(APPLY_CHANGES_CALLS_KEY)
+        else "request.received"
+    )
 
 
 def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
@@ -155,7 +176,9 @@ def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
     named = parse_variable(text)
     code = _read_untransformed(scope, text, named)
     # Uri.user normalises escapes, which would defeat a script that looks for them itself.
-    if (found := _USER.fullmatch(code.text)) and _has_escapes(scope.script_text):
+    if (found := _URI_USER_CODE_PATTERN.fullmatch(code.text)) and _has_percent_escapes(
+        scope.script_text
+    ):
         code = code._replace(text=f'uri_part(str({found[1]}), "user") or None')
     for change in named.transformations:
         code = translate_transformation(scope, text, code, change)
@@ -163,66 +186,85 @@ def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
 
 
 @cache
-def _has_escapes(script: str) -> bool:
+def _has_percent_escapes(script: str) -> bool:
     """Return True if a script contains a percent-escape that `Uri.user` would respell."""
     escapes = re.findall(r"%[2-7][0-9a-fA-F]", script)
     return any(escape_user(bytes.fromhex(each[1:])) != each.encode() for each in escapes)
 
 
 def _read_untransformed(
-    scope: TranslationScope, text: str, named: ParsedVariable
+    scope: TranslationScope, text: str, variable: ParsedVariable
 ) -> PythonExpression:
-    if named.base in SCRIPT_VARIABLE_CLASSES:
-        return read_script_variable(scope, text, named)
-    if named.base == "hdr":
-        return _header(scope, named)
-    if named.base.startswith("@"):  # the other spelling of a select
-        named = ParsedVariable("sel", text[1:], "", ())
-    if named.subscript:
+    if variable.base in SCRIPT_VARIABLE_CLASSES:
+        return read_script_variable(scope, text, variable)
+    if variable.base == "hdr":
+        return _read_header(scope, variable)
+    if variable.base.startswith("@"):  # the other spelling of a select
+        variable = ParsedVariable("sel", text[1:], "", ())
+    if variable.subscript:
         return scope.report_unsupported(text, "an index is not supported here")
-    key = f"{named.base}({named.argument})" if named.argument else named.base
-    code = (_IN_REPLY if scope.function.context == REPLY else _IN_REQUEST).get(key)
+    key = f"{variable.base}({variable.argument})" if variable.argument else variable.base
+    code = (
+        _REPLY_ROUTE_VARIABLES
+        if scope.function.context == REPLY_CONTEXT
+        else _REQUEST_ROUTE_VARIABLES
+    ).get(key)
     if code is not None:
         code = without_none(code) if key == "rb" and is_kamailio(scope) else code
-        if "original_uri" in code.text and scope.is_variable_assigned(APPLIES_CHANGES):
-            scope.add_report_note(f"{text} does not change with msg_apply_changes()", CALLS)
+        if "original_uri" in code.text and scope.is_variable_assigned(APPLY_CHANGES_CALLS_KEY):
+            scope.add_report_note(
+                f"{text} does not change with msg_apply_changes()", SEVERITY_ROUTING
+            )
         return code._replace(text=code.text.replace("MESSAGE", visible_message(scope)))
-    reader = scope.readers.get(named.base) or _READERS.get(named.base)
-    code = reader(scope, named) if reader else None
-    why = "it is not available for a response" if key in _IN_REQUEST else "unknown variable"
+    reader = scope.readers.get(variable.base) or _READERS.get(variable.base)
+    code = reader(scope, variable) if reader else None
+    why = (
+        "it is not available for a response"
+        if key in _REQUEST_ROUTE_VARIABLES
+        else "unknown variable"
+    )
     return code or scope.report_unsupported(text, why)
 
 
-def _header(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
+def _read_header(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$hdr(name)`, `$(hdr(name)[index])` and `$hdrc(name)`."""
-    name, headers = translate_text(scope, named.argument), f"{visible_message(scope)}.headers"
-    if not re.fullmatch(r"[\w.!%+~-]+", constant_value(name) or "variable") or not named.argument:
-        return scope.report_unsupported(f"$hdr({named.argument})", "this is not a header name")
+    name, headers = translate_text(scope, variable.argument), f"{visible_message(scope)}.headers"
+    if (
+        not re.fullmatch(r"[\w.!%+~-]+", constant_value(name) or "variable")
+        or not variable.argument
+    ):
+        return scope.report_unsupported(f"$hdr({variable.argument})", "this is not a header name")
     lines = f"{headers}.get_all({name.text})"
-    if named.base != "hdr":
+    if variable.base != "hdr":
         return PythonExpression(f"len({lines})", INT)
-    if named.subscript in ("", "0"):
+    if variable.subscript in ("", "0"):
         return PythonExpression(f"{headers}.get({name.text})", OPTIONAL)
-    if named.subscript == "*":
+    if variable.subscript == "*":
         separator = ', ","' if is_kamailio(scope) else ""
         return PythonExpression(f"joined({lines}{separator})", OPTIONAL)
-    return PythonExpression(f"item({lines}, {translate_index(scope, named.subscript)})", OPTIONAL)
+    return PythonExpression(
+        f"item({lines}, {translate_index(scope, variable.subscript)})", OPTIONAL
+    )
 
 
-def _formatted_time(scope: TranslationScope, named: ParsedVariable) -> PythonExpression | None:
+def _read_formatted_time(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression | None:
     """Translate Kamailio's `$timef(%H)` and OpenSIPS' `$time(%H)`."""
-    code = PythonExpression(f"time.strftime({quote_python_string(named.argument)})", STR)
-    return code if "%" in named.argument else None
+    code = PythonExpression(f"time.strftime({quote_python_string(variable.argument)})", STR)
+    return code if "%" in variable.argument else None
 
 
-def _environment(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
-    name = as_str(translate_format_string(scope, named.argument))
+def _read_environment_variable(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression:
+    name = as_str(translate_format_string(scope, variable.argument))
     return PythonExpression(f"os.environ.get({name.text})", OPTIONAL)
 
 
-def _custom_parameter(scope: TranslationScope, named: ParsedVariable) -> PythonExpression | None:
+def _custom_parameter(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
     """Translate `$sel(cfg_get.pstn.gw_ip)`, a custom parameter, into a policy constant."""
-    found = re.fullmatch(r"cfg_get\.(\w+)\.(\w+)", named.argument)
+    found = re.fullmatch(r"cfg_get\.(\w+)\.(\w+)", variable.argument)
     name = f"{found[1]}_{found[2]}".upper() if found else ""
     if name not in scope.constants:
         return None
@@ -230,23 +272,27 @@ def _custom_parameter(scope: TranslationScope, named: ParsedVariable) -> PythonE
     return PythonExpression(f"str({name})" if is_number else name, STR)  # a select is a string
 
 
-def _definition(scope: TranslationScope, named: ParsedVariable) -> PythonExpression | None:
-    if named.argument not in scope.defined:
-        return NOTHING
-    if named.base == "defn":
-        return scope.translate_as_value(Literal(WORD, named.argument))
-    text = scope.defined[named.argument].strip()  # only $defv() removes the quotes of a string
-    return str_literal(re.sub(r"""^(["'])(.*)\1$""", r"\2", text) if named.base == "defv" else text)
+def _read_defined_name(
+    scope: TranslationScope, variable: ParsedVariable
+) -> PythonExpression | None:
+    if variable.argument not in scope.defined:
+        return NONE_LITERAL
+    if variable.base == "defn":
+        return scope.translate_as_value(Literal(WORD, variable.argument))
+    text = scope.defined[variable.argument].strip()  # only $defv() removes the quotes of a string
+    return str_literal(
+        re.sub(r"""^(["'])(.*)\1$""", r"\2", text) if variable.base == "defv" else text
+    )
 
 
-def _dialog_variable(scope: TranslationScope, named: ParsedVariable) -> PythonExpression:
-    name = as_str(translate_format_string(scope, named.argument.strip('"')))
+def _read_dialog_variable(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    name = as_str(translate_format_string(scope, variable.argument.strip('"')))
     return PythonExpression(f"dialog_variable(request, {name.text})", OPTIONAL)
 
 
-def _sql_result(scope: TranslationScope, named: ParsedVariable) -> PythonExpression | None:
+def _read_sql_result(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
     """Translate `$dbr(name=>rows)` and `$dbr(name=>[row,column])`."""
-    name, _, what = named.argument.replace(" ", "").partition("=>")
+    name, _, what = variable.argument.replace(" ", "").partition("=>")
     result = f"request.values.get({sql_result_key(name)})"
     if what == "rows":
         return PythonExpression(f"len(column({result}, 0))", INT)
@@ -256,9 +302,9 @@ def _sql_result(scope: TranslationScope, named: ParsedVariable) -> PythonExpress
     return PythonExpression(f"cell({result}, {row}, {column})", ANY)
 
 
-def _count(scope: TranslationScope, named: ParsedVariable) -> PythonExpression | None:
+def _read_avp_count(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression | None:
     """Translate `$cnt($avp(name))`."""
-    counted = parse_variable(named.argument)
+    counted = parse_variable(variable.argument)
     is_stack = counted.base == "avp" and re.fullmatch(r"[\w:-]+", counted.argument)
     return PythonExpression(f"len({avp_stack(scope, counted)})", INT) if is_stack else None
 
@@ -267,15 +313,15 @@ def _count(scope: TranslationScope, named: ParsedVariable) -> PythonExpression |
 _READERS: Final[
     dict[str, Callable[[TranslationScope, ParsedVariable], PythonExpression | None]]
 ] = {
-    "dbr": _sql_result,
-    "env": _environment,
-    "cnt": _count,
+    "dbr": _read_sql_result,
+    "env": _read_environment_variable,
+    "cnt": _read_avp_count,
     "sel": _custom_parameter,
     "_s": lambda scope, named: translate_text(scope, named.argument),
-    **dict.fromkeys(("time", "timef"), _formatted_time),
-    **dict.fromkeys(("def", "defn", "defv"), _definition),
+    **dict.fromkeys(("time", "timef"), _read_formatted_time),
+    **dict.fromkeys(("def", "defn", "defv"), _read_defined_name),
     **dict.fromkeys(("sht", "shtinc", "shtdec", "shv"), read_table_entry),
-    **dict.fromkeys(("hdrc", "hdrcnt"), _header),
-    **dict.fromkeys(("dlg_var", "dlg_val"), _dialog_variable),
-    **dict.fromkeys(("null", "NULL"), lambda scope, named: NOTHING),
+    **dict.fromkeys(("hdrc", "hdrcnt"), _read_header),
+    **dict.fromkeys(("dlg_var", "dlg_val"), _read_dialog_variable),
+    **dict.fromkeys(("null", "NULL"), lambda scope, named: NONE_LITERAL),
 }

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from workers.convert.code import (
     NONE,
-    NULLABLE,
+    NULLABLE_TYPES,
     OPTIONAL,
     STR,
     PythonExpression,
@@ -21,7 +21,7 @@ from workers.convert.code import (
     with_default,
 )
 from workers.convert.grammar import Expression, Literal, UnaryOperation, Variable, format_expression
-from workers.convert.scope import KAMAILIO, RESERVED_NAMES, TranslationScope
+from workers.convert.scope import IS_KAMAILIO_KEY, RESERVED_NAMES, TranslationScope
 from workers.convert.tokens import (
     NUMBER,
     TEXT,
@@ -34,12 +34,16 @@ PROCESS_VARIABLE_CLASSES: Final = ("var", "vz", "vn")
 SCRIPT_VARIABLE_CLASSES: Final = frozenset(
     [*PROCESS_VARIABLE_CLASSES, "avp", "xavp", "xavu", "json", "uac_req"]
 )
-JOINED: Final = "joined"  # a transformation of our own: null prints as nothing, as with `+`
+NULL_AS_EMPTY_TRANSFORMATION: Final = (
+    "joined"  # a transformation of our own: null prints as nothing, as with `+`
+)
 # a regular expression may contain braces itself
 _TRANSFORMATION: Final = re.compile(r"\{((?:\\.|[^{}\\]|\{[^{}]*\})*)\}")
 # Only these names contain a dot; after any other, a dot is text.
-_NAME: Final = re.compile(r"\$(?:(?:ct|err|from|to|ruri|ouri|auth|src|msg)\.\w+|\w+|[?$(])")
-_FLAG: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']?(\w+)")
+_VARIABLE_NAME_PATTERN: Final = re.compile(
+    r"\$(?:(?:ct|err|from|to|ruri|ouri|auth|src|msg)\.\w+|\w+|[?$(])"
+)
+_FLAG_CALL_PATTERN: Final = re.compile(r"(?:set|is)([bs]?)flag(?:set)?\(\s*[\"']?(\w+)")
 
 
 class ParsedVariable(NamedTuple):
@@ -73,7 +77,7 @@ def parse_variable(text: str) -> ParsedVariable:
 
 def is_kamailio(scope: TranslationScope) -> bool:
     """Return True for a Kamailio script, and False for an OpenSIPS script."""
-    return KAMAILIO in scope.constants
+    return IS_KAMAILIO_KEY in scope.constants
 
 
 def script_constant_value(scope: TranslationScope, value: Expression) -> str | int | None:
@@ -92,13 +96,18 @@ def script_constant_value(scope: TranslationScope, value: Expression) -> str | i
 # -- names ----------------------------------------------------------------------------------------
 
 
-def _identifier(text: str, prefix: str) -> str:
+def _to_python_identifier(text: str, prefix: str) -> str:
     name = re.sub(r"\W+", "_", text, flags=re.ASCII).strip("_").lower()
     return f"{prefix}_{name}" if not name or name[0].isdigit() or name in RESERVED_NAMES else name
 
 
-def _allocate(names: dict[tuple[str, str], str], identity: tuple[str, str], name: str) -> None:
-    """Enter a Python name for a (class, name) pair, with a suffix if another pair has that name."""
+def _allocate_python_name(
+    names: dict[tuple[str, str], str], identity: tuple[str, str], name: str
+) -> None:
+    """Assign a unique Python name to a script variable, adding a suffix if the name is in use.
+
+    `identity` is the variable's class and name in the script.
+    """
     name = f"{name}_{identity[0]}" if ("taken", name) in names else name
     while ("taken", name) in names:
         name += "_"
@@ -107,38 +116,41 @@ def _allocate(names: dict[tuple[str, str], str], identity: tuple[str, str], name
 
 def python_flag_name(text: str) -> str:
     """Return the Python identifier for a script flag."""
-    return _identifier(text, "flag")
+    return _to_python_identifier(text, "flag")
 
 
 def resolve_name_collisions(text: str, routes: Iterable[str]) -> dict[tuple[str, str], str]:
     """Give each flag of a script a Python name that no route and no other flag has."""
     names = {("taken", each): each for each in routes}
     for kind, flag in sorted(
-        {(kind, python_flag_name(flag)) for kind, flag in _FLAG.findall(text)}
+        {(kind, python_flag_name(flag)) for kind, flag in _FLAG_CALL_PATTERN.findall(text)}
     ):
-        _allocate(names, (f"{kind}flag", flag), flag)
+        _allocate_python_name(names, (f"{kind}flag", flag), flag)
     return names
 
 
 @cache
-def script_variable_name(named: ParsedVariable) -> str:
+def script_variable_name(variable: ParsedVariable) -> str:
     """Return a variable's name in the script, without type prefix; for an XAVP, its root."""
-    ends = {"xavp": r"\[|=>", "json": r"[/\[]"}.get(named.base, "$")
-    return re.split(ends, re.sub(r"^[si]:", "", named.argument.strip()))[0]
+    ends = {"xavp": r"\[|=>", "json": r"[/\[]"}.get(variable.base, "$")
+    return re.split(ends, re.sub(r"^[si]:", "", variable.argument.strip()))[0]
 
 
-def resolved_variable_name(scope: TranslationScope, named: ParsedVariable) -> str:
+def resolved_variable_name(scope: TranslationScope, variable: ParsedVariable) -> str:
     """Return a variable's Python name, which no route, flag or other variable has."""
-    base, name = "var" if named.base == "vz" else named.base, script_variable_name(named)
-    identity = base, named.argument.strip() if base == "avp" else name  # $avp(i:1) is not $avp(1)
+    base, name = "var" if variable.base == "vz" else variable.base, script_variable_name(variable)
+    identity = (
+        base,
+        variable.argument.strip() if base == "avp" else name,
+    )  # $avp(i:1) is not $avp(1)
     if base == "avp" and is_kamailio(scope):
         # Kamailio ignores case only if the XOR of both names' characters is equal too.
         text = identity[1].removeprefix("s:")
         identity = base, text.lower() + "^" * (sum(map(str.isupper, text)) % 2)
-    if identity not in scope.twins:
-        wanted = _identifier(f"uac_{name}" if base == "uac_req" else name, base)
-        _allocate(scope.twins, identity, wanted)
-    return scope.twins[identity]
+    if identity not in scope.python_names:
+        wanted = _to_python_identifier(f"uac_{name}" if base == "uac_req" else name, base)
+        _allocate_python_name(scope.python_names, identity, wanted)
+    return scope.python_names[identity]
 
 
 # -- reading --------------------------------------------------------------------------------------
@@ -152,7 +164,7 @@ def translate_variable(scope: TranslationScope, text: str) -> PythonExpression:
 def split_format_string(text: str) -> Iterator[str | Variable]:
     """Yield the literal texts and the variables of a string such as "sip:$rU@$(rd{s.trim})"."""
     start = 0
-    while found := _NAME.search(text, start):
+    while found := _VARIABLE_NAME_PATTERN.search(text, start):
         end = found.end() - found[0].endswith("(")
         if found[0] != "$$" and text[end : end + 1] == "(":
             end = _after_closing_bracket(text, end)
@@ -165,29 +177,36 @@ def split_format_string(text: str) -> Iterator[str | Variable]:
 
 
 def as_text(value: Expression) -> Expression:
-    """Return an expression for use as text, where `{s.int}` keeps the original digits."""
+    """Return the code for a value that is inserted into a string.
+
+    A value converted by `{s.int}` keeps its original digits there.
+    """
     is_number = isinstance(value, Variable) and value.text.endswith("{s.int})")
     return Variable(format_expression(value)[:-2] + ".text})") if is_number else value
 
 
-def translate_printed(scope: TranslationScope, part: str | Variable) -> PythonExpression:
+def translate_format_part(scope: TranslationScope, part: str | Variable) -> PythonExpression:
     """Translate one part of a format string; it is nullable if it may print as "<null>"."""
     if isinstance(part, str):
         return str_literal(part)
     code = scope.translate_as_value(as_text(part))
     # Kamailio's transformations never yield null: they fail, and then nothing is printed.
     changes = parse_variable(part.text).transformations
-    return as_str(code) if (is_kamailio(scope) and changes) or JOINED in changes else code
+    return (
+        as_str(code)
+        if (is_kamailio(scope) and changes) or NULL_AS_EMPTY_TRANSFORMATION in changes
+        else code
+    )
 
 
-def join_printed(parts: list[PythonExpression]) -> PythonExpression:
+def join_format_parts(parts: list[PythonExpression]) -> PythonExpression:
     """Join the translated parts of a format string into one str expression."""
     values = [each for each in parts if constant_value(each) is None]
     if all(each.kind == STR for each in values) and len(values) < 3:
         return concatenate(parts)
     if len(parts) == 1:
         is_text = parts[0].kind in (OPTIONAL, NONE)
-        if is_text or parts[0].kind not in NULLABLE:
+        if is_text or parts[0].kind not in NULLABLE_TYPES:
             return as_str(with_default(parts[0], str_literal("<null>")))
     texts = map(constant_value, parts)
     template = "".join(
@@ -199,7 +218,9 @@ def join_printed(parts: list[PythonExpression]) -> PythonExpression:
 
 def translate_text(scope: TranslationScope, text: str) -> PythonExpression:
     """Translate a string with embedded variables into a str expression; null is "<null>"."""
-    return join_printed([translate_printed(scope, each) for each in split_format_string(text)])
+    return join_format_parts(
+        [translate_format_part(scope, each) for each in split_format_string(text)]
+    )
 
 
 def translate_format_string(scope: TranslationScope, text: str) -> PythonExpression:

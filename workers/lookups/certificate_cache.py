@@ -22,8 +22,10 @@ MAX_WAITERS: Final = 10_000  # per download
 # Longer than a call waits by default, so that later calls profit from a slow download.
 DOWNLOAD_TIMEOUT_S: Final = 5.0
 
-Download = Callable[[str, Collection[str]], Awaitable[bytes]]  # (URL, exempt repositories)
-Waiter = Callable[[CertificateResult], None]
+CertificateDownloader = Callable[
+    [str, Collection[str]], Awaitable[bytes]
+]  # (URL, exempt repositories)
+CertificateCallback = Callable[[CertificateResult], None]
 
 
 class CertificateCache:
@@ -33,17 +35,21 @@ class CertificateCache:
     """
 
     def __init__(
-        self, settings: StirSettings, download: Download, counters: Counters, log: EventLog
+        self,
+        settings: StirSettings,
+        download: CertificateDownloader,
+        counters: Counters,
+        log: EventLog,
     ) -> None:
         self._settings = settings
-        self._trust = TrustStore(settings)
+        self._trust_store = TrustStore(settings)
         self._download = download
         self._counters = counters
         self._log = log
         # Failures have their own cache, so that invented URLs cannot evict valid certificates.
-        self._valid: OrderedDict[str, CertificateResult] = OrderedDict()
-        self._failed: OrderedDict[str, CertificateResult] = OrderedDict()
-        self._waiters: dict[str, list[Waiter]] = {}
+        self._valid_results: OrderedDict[str, CertificateResult] = OrderedDict()
+        self._failed_results: OrderedDict[str, CertificateResult] = OrderedDict()
+        self._waiters: dict[str, list[CertificateCallback]] = {}
         self.tasks: set[asyncio.Task[None]] = set()
 
     def use_settings(self, settings: StirSettings) -> None:
@@ -51,19 +57,19 @@ class CertificateCache:
         if settings is self._settings:
             return
         self._settings = settings
-        self._failed.clear()
-        if settings.trust_id != self._trust.trust_id:
-            self._trust = TrustStore(settings)
-            self._valid.clear()
+        self._failed_results.clear()
+        if settings.trust_id != self._trust_store.trust_id:
+            self._trust_store = TrustStore(settings)
+            self._valid_results.clear()
 
-    def get(self, url: str, waiter: Waiter) -> None:
+    def get(self, url: str, waiter: CertificateCallback) -> None:
         """Get the STIR/SHAKEN certificate at a URL and pass the result to a callback.
 
         The callback runs at once if the result is cached, and otherwise when the download has
         ended.
         """
         now = time.time()
-        for cache in (self._valid, self._failed):
+        for cache in (self._valid_results, self._failed_results):
             result = cache.get(url)
             if result is not None and result.expires_at > now:
                 cache.move_to_end(url)
@@ -86,14 +92,14 @@ class CertificateCache:
         try:
             async with asyncio.timeout(DOWNLOAD_TIMEOUT_S):
                 data = await self._download(url, self._settings.repositories)
-            result = self._trust.validate(data, time.time())
+            result = self._trust_store.validate(data, time.time())
         except TimeoutError:
             result = _fetch_failure("the download timed out")
         except FetchError as error:
             result = _fetch_failure(str(error))
         finally:
             waiters = self._waiters.pop(url)
-        cache = self._valid if result.status == VERIFIED else self._failed
+        cache = self._valid_results if result.status == VERIFIED else self._failed_results
         cache[url] = result
         cache.move_to_end(url)
         if len(cache) > MAX_CACHED_CERTIFICATES:

@@ -24,12 +24,12 @@ MAX_ADDRESSES: Final = 4
 CONNECT_TIMEOUT_S: Final = 1.5  # then the host's next address is tried
 DNS_THREADS: Final = 32
 
-Resolve = Callable[[str], Awaitable[list[str]]]
-Get = Callable[[CertificateUrl, str], Awaitable[bytes]]
+HostResolver = Callable[[str], Awaitable[list[str]]]
+HttpGetter = Callable[[CertificateUrl, str], Awaitable[bytes]]
 
 
 async def download_certificate(
-    url: str, repositories: Collection[str], resolve: Resolve, get: Get
+    url: str, repositories: Collection[str], resolve: HostResolver, get: HttpGetter
 ) -> bytes:
     """Return the file at a certificate URL; raise FetchError if that fails or is not allowed.
 
@@ -41,7 +41,9 @@ async def download_certificate(
         addresses = await resolve(parsed.host)
     except (OSError, UnicodeError):
         raise FetchError("the host name cannot be resolved") from None
-    allowed = [each for each in addresses if parsed.is_exempt or is_public_address(each)]
+    allowed = [
+        each for each in addresses if parsed.is_configured_repository or is_public_address(each)
+    ]
     if not allowed:
         raise FetchError("the host has only private or special-purpose addresses")
     for address in allowed[:MAX_ADDRESSES]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from workers.lookups.certificate_cache import CertificateCache, Waiter
+from workers.lookups.certificate_cache import CertificateCache, CertificateCallback
 from workers.lookups.certificate_download import RepositoryClient, download_certificate
 from workers.runtime.child import ChildProcessContext
 
@@ -23,7 +23,7 @@ class CertificateService:
         counters = child.tables.slots.counters(child.slot)
         self._cache = CertificateCache(child.config.stir, download, counters, child.log)
 
-    def get(self, url: str, waiter: Waiter) -> None:
+    def get(self, url: str, waiter: CertificateCallback) -> None:
         """Call `waiter` with the result for a certificate URL, now or later."""
         self._cache.use_settings(self._child.config.stir)
         self._cache.get(url, waiter)

@@ -15,7 +15,7 @@ ALLOWED_PORTS: Final = (443, 8443)
 # IANA's special-purpose address registries (RFC 6890), and multicast. `is_global` is not used,
 # because its results differ between Python versions.
 # fmt: off
-_SPECIAL_PURPOSE: Final = tuple(map(ip_network, (
+_SPECIAL_PURPOSE_NETWORKS: Final = tuple(map(ip_network, (
     "0.0.0.0/8", "10.0.0.0/8", "100.64.0.0/10", "127.0.0.0/8", "169.254.0.0/16", "172.16.0.0/12",
     "192.0.0.0/24", "192.0.2.0/24", "192.31.196.0/24", "192.52.193.0/24", "192.88.99.0/24",
     "192.168.0.0/16", "192.175.48.0/24", "198.18.0.0/15", "198.51.100.0/24", "203.0.113.0/24",
@@ -25,7 +25,7 @@ _SPECIAL_PURPOSE: Final = tuple(map(ip_network, (
 )))
 # fmt: on
 # A strict grammar instead of `urlsplit`, so that no other parser can see another host in the URL.
-_URL: Final = re.compile(
+_URL_PATTERN: Final = re.compile(
     r"(https?)://([a-z0-9_.-]{1,253}|\[[0-9a-f:.]{2,45}\])(?::([0-9]{1,5}))?(/[!-~]*)?",
     re.IGNORECASE | re.ASCII,
 )
@@ -43,7 +43,7 @@ class CertificateUrl(NamedTuple):
     port: int
     path: str
     host_header: str
-    is_exempt: bool  # the host is listed in `[stir] repositories`
+    is_configured_repository: bool  # the host is listed in `[stir] repositories`
 
 
 def parse_certificate_url(url: str, repositories: Collection[str]) -> CertificateUrl:
@@ -52,7 +52,7 @@ def parse_certificate_url(url: str, repositories: Collection[str]) -> Certificat
     Raise FetchError if it does not, for example because it has a query string. The host's IP
     addresses are checked later, after DNS resolution.
     """
-    found = _URL.fullmatch(url)
+    found = _URL_PATTERN.fullmatch(url)
     if found is None:
         raise FetchError("the URL is not of the form https://host/path")
     scheme, host, path = found[1].lower(), found[2].lower(), found[4] or "/"
@@ -71,4 +71,4 @@ def parse_certificate_url(url: str, repositories: Collection[str]) -> Certificat
 def is_public_address(address: str) -> bool:
     """Return True if an IP address is globally routable and has no special purpose."""
     parsed = ip_address(address)
-    return not any(parsed in network for network in _SPECIAL_PURPOSE)
+    return not any(parsed in network for network in _SPECIAL_PURPOSE_NETWORKS)

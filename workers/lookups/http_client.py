@@ -17,14 +17,15 @@ from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from workers.lookups.http_response import HttpResponseParser
 
-IDLE_S: Final = 1.5  # idle connection lifetime: some web servers close theirs after 2 s
+# idle connection lifetime: some web servers close theirs after 2 s
+IDLE_CONNECTION_TIMEOUT_S: Final = 1.5
 MAX_IDLE_CONNECTIONS: Final = 1_000
 ADDRESS_LIFETIME_S: Final = 10.0  # how long a host name is not resolved again
 MAX_KNOWN_ORIGINS: Final = 1_000
 HAPPY_EYEBALLS_DELAY_S: Final = 0.25  # RFC 8305 §5
 READ_BYTES: Final = 65_536
 COMMON_HEADERS: Final = "User-Agent: sipherd\r\nAccept: */*\r\nAccept-Encoding: identity\r\n"
-_URL: Final = re.compile(r"(?is)(https?://[^/?#]*)([^#]*)")
+_URL_PATTERN: Final = re.compile(r"(?is)(https?://[^/?#]*)([^#]*)")
 _NEEDS_ESCAPE: Final = re.compile(r"[^A-Za-z0-9%/?:@!$&'()*+,;=._~-]|%(?![0-9A-Fa-f]{2})")
 
 # Called with the status and the body; or with 0, b"" and a TimeoutError, OSError or ValueError.
@@ -41,7 +42,7 @@ class Origin(NamedTuple):
 
 
 class Exchange:
-    """One request and its response."""
+    """One HTTP request in progress, with its timeout and the callback for its response."""
 
     def __init__(self, origin: Origin, request: bytes, callback: ResponseCallback) -> None:
         self.origin = origin
@@ -49,29 +50,29 @@ class Exchange:
         self.callback: ResponseCallback | None = callback  # None once it has been called
         self.may_repeat = False
         self.timer: asyncio.TimerHandle | None = None
-        self.connecting: asyncio.Task[None] | None = None
+        self.connect_task: asyncio.Task[None] | None = None
         self.connection: HttpConnection | None = None
 
     def finish(self, status: int, body: bytes, error: Exception | None) -> None:
-        """Report the outcome, unless one has been reported already."""
+        """Pass the HTTP response or the error to the callback, unless it was called already."""
         callback, self.callback = self.callback, None
         if callback is not None:
             if self.timer is not None:
                 self.timer.cancel()
-            self.timer = self.connecting = self.connection = None
+            self.timer = self.connect_task = self.connection = None
             callback(status, body, error)
 
     def time_out(self) -> None:
         """Stop connecting or waiting, and report a TimeoutError."""
-        if self.connecting is not None:
-            self.connecting.cancel()
+        if self.connect_task is not None:
+            self.connect_task.cancel()
         if self.connection is not None:
             self.connection.close()
         self.finish(0, b"", TimeoutError())
 
 
 class HttpConnection(asyncio.BufferedProtocol):
-    """A connection to a web server, which carries one exchange at a time."""
+    """A connection to a web server, which carries one HTTP request and response at a time."""
 
     def __init__(self, client: HttpClient, origin: Origin) -> None:
         self.client = client
@@ -116,7 +117,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         exchange.finish(parser.status, parser.body, None)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Finish, repeat or fail the exchange that was in progress."""
+        """Complete, retry or fail the HTTP request in progress when the connection closes."""
         exchange, parser, self.exchange = self.exchange, self.parser, None
         if exchange is None:
             return
@@ -130,20 +131,25 @@ class HttpConnection(asyncio.BufferedProtocol):
             exchange.finish(0, b"", ConnectionError("closed before the response was complete"))
 
     def close(self) -> None:
-        """Close the connection at once, without reporting to its exchange."""
+        """Close the connection at once, without calling the callback of a request in progress."""
         self.exchange = None
         self.transport.abort()
 
 
 class HttpClient:
-    """Sends GET and POST requests; bodies of responses are cut off one byte after `max_body`."""
+    """An HTTP client for GET and POST requests, with a pool of persistent connections.
+
+    A response body longer than `max_body` is truncated to `max_body` + 1 bytes.
+    """
 
     def __init__(self, max_body: int) -> None:
         self.max_body = max_body
         self.read_buffer = memoryview(bytearray(READ_BYTES))
-        self._idle: dict[Origin, list[HttpConnection]] = {}  # the last one was used last
+        self._idle_connections: dict[
+            Origin, list[HttpConnection]
+        ] = {}  # the last one was used last
         self._idle_count = 0
-        self._addresses: dict[
+        self._last_address_by_origin: dict[
             Origin, tuple[str, float]
         ] = {}  # the last that worked, and its expiry
 
@@ -168,7 +174,7 @@ class HttpClient:
         loop = asyncio.get_running_loop()
         exchange.may_repeat = may_repeat
         exchange.timer = loop.call_later(seconds, exchange.time_out)
-        idle = self._idle.get(exchange.origin)
+        idle = self._idle_connections.get(exchange.origin)
         while idle:
             connection = idle.pop()
             self._idle_count -= 1
@@ -180,11 +186,11 @@ class HttpClient:
     def connect(self, exchange: Exchange) -> None:
         """Send a request on a new connection."""
         exchange.connection = None
-        exchange.connecting = asyncio.create_task(self._connect_and_send(exchange))
+        exchange.connect_task = asyncio.create_task(self._connect_and_send(exchange))
 
     async def _connect_and_send(self, exchange: Exchange) -> None:
         origin, now = exchange.origin, asyncio.get_running_loop().time()
-        address, expires_at = self._addresses.get(origin, ("", 0.0))
+        address, expires_at = self._last_address_by_origin.get(origin, ("", 0.0))
         connection = None
         try:
             if now < expires_at:
@@ -196,7 +202,7 @@ class HttpClient:
             # The system's own TimeoutError means that there is no connection.
             exchange.finish(0, b"", ConnectionError() if isinstance(error, TimeoutError) else error)
             return
-        exchange.connecting = None
+        exchange.connect_task = None
         if connection.transport.is_closing():
             exchange.finish(0, b"", ConnectionError("closed before the request was sent"))
         else:
@@ -208,7 +214,7 @@ class HttpClient:
             async with asyncio.timeout(4 * HAPPY_EYEBALLS_DELAY_S):
                 return await self._open(origin, address)
         except OSError:
-            self._addresses.pop(origin, None)
+            self._last_address_by_origin.pop(origin, None)
             return None
 
     async def _open(self, origin: Origin, host: str) -> HttpConnection:
@@ -224,10 +230,10 @@ class HttpClient:
 
     def _remember_address(self, connection: HttpConnection, expires_at: float) -> None:
         peer = connection.transport.get_extra_info("peername")
-        if len(self._addresses) >= MAX_KNOWN_ORIGINS:
-            self._addresses.clear()
+        if len(self._last_address_by_origin) >= MAX_KNOWN_ORIGINS:
+            self._last_address_by_origin.clear()
         if peer and peer[0] != connection.origin.host:
-            self._addresses[connection.origin] = peer[0], expires_at
+            self._last_address_by_origin[connection.origin] = peer[0], expires_at
 
     def keep_idle(self, connection: HttpConnection) -> None:
         """Keep a connection for the next request to its server."""
@@ -235,27 +241,27 @@ class HttpClient:
             connection.close()
             return
         connection.idle_since = asyncio.get_running_loop().time()
-        self._idle.setdefault(connection.origin, []).append(connection)
+        self._idle_connections.setdefault(connection.origin, []).append(connection)
         self._idle_count += 1
 
-    def close_idle_connections(self, idle_s: float = IDLE_S) -> None:
+    def close_idle_connections(self, idle_s: float = IDLE_CONNECTION_TIMEOUT_S) -> None:
         """Close the connections that have been idle for `idle_s`; call this regularly."""
         cutoff = asyncio.get_running_loop().time() - idle_s
-        for origin, idle in list(self._idle.items()):
+        for origin, idle in list(self._idle_connections.items()):
             while idle and idle[0].idle_since <= cutoff:
                 idle.pop(0).transport.close()
                 self._idle_count -= 1
             if not idle:
-                del self._idle[origin]
+                del self._idle_connections[origin]
 
 
 def build_request(url: str, body: bytes | None, content_type: str) -> tuple[Origin, bytes]:
     """Return the server and the bytes of a GET or POST; raise ValueError if they are invalid."""
-    parts = _URL.match(url)
+    parts = _URL_PATTERN.match(url)
     if parts is None or not content_type.isprintable():
         raise ValueError("invalid URL or content type")
     origin = _parse_origin(parts[1])
-    target = _NEEDS_ESCAPE.sub(_escape, parts[2])
+    target = _NEEDS_ESCAPE.sub(_percent_encode, parts[2])
     if not target.startswith("/"):
         target = "/" + target
     if body is None:
@@ -264,8 +270,8 @@ def build_request(url: str, body: bytes | None, content_type: str) -> tuple[Orig
     return origin, f"POST {target} HTTP/1.1\r\n{origin.headers}{about_body}\r\n".encode() + body
 
 
-def _escape(found: re.Match[str]) -> str:
-    return quote(found[0], safe="")
+def _percent_encode(match: re.Match[str]) -> str:
+    return quote(match[0], safe="")
 
 
 @lru_cache(maxsize=MAX_KNOWN_ORIGINS)

@@ -6,12 +6,12 @@ cdef class HttpResponseParser:
     cdef readonly int status
     cdef readonly bytes body
     cdef readonly bint is_reusable
-    cdef object _expected, _remaining
+    cdef object _parser_state, _remaining_bytes
     cdef bytes _unparsed
     cpdef bint feed(self, bytes data) except -1
     cdef bint _parse_next_part(self) except -1
     @cython.locals(taken=bytes)
-    cdef bytes _take(self, Py_ssize_t count)
+    cdef bytes _consume_bytes(self, Py_ssize_t count)
     @cython.locals(values=dict, name=bytes, value=bytes, connection=bytes)
     cdef _parse_head(self, bytes head)
     @cython.locals(piece=bytes)

@@ -12,14 +12,14 @@ _FRAMING_HEADER: Final = re.compile(rb"\n(content-length|transfer-encoding|conne
 _CHUNK_SIZE: Final = re.compile(rb"([0-9a-fA-F]{1,8})[ \t]*(?:;.*)?\r?")
 _STATUSES_WITHOUT_BODY: Final = (204, 304)
 # What the parser expects next.
-HEAD, BODY, BODY_UNTIL_CLOSE, CHUNK_SIZE, CHUNK, CHUNK_END, TRAILERS, NOTHING = range(8)
+HEAD, BODY, BODY_UNTIL_CLOSE, CHUNK_SIZE, CHUNK, CHUNK_END, TRAILERS, RESPONSE_COMPLETE = range(8)
 
 
 class HttpResponseParser:
-    """The response to one GET or POST.
+    """An incremental parser for the HTTP response to one GET or POST.
 
-    A body of more than `max_body` bytes ends the response early. It is cut off one byte after the
-    limit, so that the caller can tell.
+    A body longer than `max_body` bytes ends parsing early. It is truncated to `max_body` + 1 bytes,
+    so that the caller can detect the truncation.
     """
 
     def __init__(self, max_body: int) -> None:
@@ -27,9 +27,9 @@ class HttpResponseParser:
         self.status = 0
         self.body = b""
         self.is_reusable = False  # whether the connection can carry another request afterwards
-        self._expected = HEAD
+        self._parser_state = HEAD
         self._unparsed = b""
-        self._remaining = 0  # bytes of the body, of the chunk, or allowed for trailers
+        self._remaining_bytes = 0  # bytes of the body, of the chunk, or allowed for trailers
 
     def feed(self, data: bytes) -> bool:
         """Parse received bytes. Return True if the response is complete.
@@ -37,7 +37,7 @@ class HttpResponseParser:
         Raise ValueError if it is malformed.
         """
         self._unparsed += data
-        while self._expected != NOTHING:
+        while self._parser_state != RESPONSE_COMPLETE:
             if not self._parse_next_part():
                 if len(self._unparsed) > MAX_HEAD_BYTES:
                     raise ValueError("the response has too long a head or line")
@@ -49,23 +49,23 @@ class HttpResponseParser:
     @property
     def ends_with_connection(self) -> bool:
         """True if the response is complete when the server closes the connection now."""
-        return self._expected == BODY_UNTIL_CLOSE
+        return self._parser_state == BODY_UNTIL_CLOSE
 
     def _parse_next_part(self) -> bool:
         """Parse what is expected next; return False if more bytes are needed."""
-        if self._expected == HEAD:
+        if self._parser_state == HEAD:
             end = _END_OF_HEAD.search(self._unparsed)
             if end is not None:
-                self._parse_head(self._take(end.end()))
+                self._parse_head(self._consume_bytes(end.end()))
             return end is not None
-        if self._expected in (BODY, BODY_UNTIL_CLOSE, CHUNK):
+        if self._parser_state in (BODY, BODY_UNTIL_CLOSE, CHUNK):
             return self._parse_body_bytes()
         line_end = self._unparsed.find(b"\n")
         if line_end >= 0:
-            self._parse_chunk_line(self._take(line_end + 1)[:-1])
+            self._parse_chunk_line(self._consume_bytes(line_end + 1)[:-1])
         return line_end >= 0
 
-    def _take(self, count: int) -> bytes:
+    def _consume_bytes(self, count: int) -> bytes:
         taken, self._unparsed = self._unparsed[:count], self._unparsed[count:]
         return taken
 
@@ -85,42 +85,44 @@ class HttpResponseParser:
         self.is_reusable = is_persistent and b"close" not in connection
         length, coding = values.get(b"content-length"), values.get(b"transfer-encoding")
         if self.status in _STATUSES_WITHOUT_BODY:
-            self._expected = NOTHING
+            self._parser_state = RESPONSE_COMPLETE
         elif coding is not None:
             if coding != b"chunked" or length is not None:
                 raise ValueError("the response has an unsupported Transfer-Encoding")
-            self._expected = CHUNK_SIZE
+            self._parser_state = CHUNK_SIZE
         elif length is not None:
             if not length.isdigit():
                 raise ValueError("the response has an invalid Content-Length")
-            self._remaining = int(length)
-            self._expected = BODY if self._remaining else NOTHING
+            self._remaining_bytes = int(length)
+            self._parser_state = BODY if self._remaining_bytes else RESPONSE_COMPLETE
         else:
-            self._expected, self.is_reusable = BODY_UNTIL_CLOSE, False
-            self._remaining = self.max_body + 1
+            self._parser_state, self.is_reusable = BODY_UNTIL_CLOSE, False
+            self._remaining_bytes = self.max_body + 1
 
     def _parse_body_bytes(self) -> bool:
-        piece = self._take(min(self._remaining, self.max_body + 1 - len(self.body)))
+        piece = self._consume_bytes(min(self._remaining_bytes, self.max_body + 1 - len(self.body)))
         self.body += piece
-        self._remaining -= len(piece)
+        self._remaining_bytes -= len(piece)
         if len(self.body) > self.max_body:
-            self._expected, self.is_reusable = NOTHING, False
-        elif not self._remaining:
-            self._expected = CHUNK_END if self._expected == CHUNK else NOTHING
+            self._parser_state, self.is_reusable = RESPONSE_COMPLETE, False
+        elif not self._remaining_bytes:
+            self._parser_state = CHUNK_END if self._parser_state == CHUNK else RESPONSE_COMPLETE
         return len(piece) > 0
 
     def _parse_chunk_line(self, line: bytes) -> None:
         """Parse a line of the chunked coding (RFC 9112 §7.1)."""
         is_empty = line in (b"", b"\r")
-        if self._expected == TRAILERS:
-            self._remaining -= len(line)
-            if self._remaining < 0:
+        if self._parser_state == TRAILERS:
+            self._remaining_bytes -= len(line)
+            if self._remaining_bytes < 0:
                 raise ValueError("the response has too many trailers")
-            self._expected = NOTHING if is_empty else TRAILERS
-        elif self._expected == CHUNK_END and is_empty:
-            self._expected = CHUNK_SIZE
-        elif self._expected == CHUNK_SIZE and (found := _CHUNK_SIZE.fullmatch(line)):
+            self._parser_state = RESPONSE_COMPLETE if is_empty else TRAILERS
+        elif self._parser_state == CHUNK_END and is_empty:
+            self._parser_state = CHUNK_SIZE
+        elif self._parser_state == CHUNK_SIZE and (found := _CHUNK_SIZE.fullmatch(line)):
             size = int(found[1], 16)
-            self._expected, self._remaining = (CHUNK, size) if size else (TRAILERS, MAX_HEAD_BYTES)
+            self._parser_state, self._remaining_bytes = (
+                (CHUNK, size) if size else (TRAILERS, MAX_HEAD_BYTES)
+            )
         else:
             raise ValueError("the response has an invalid chunk")

@@ -18,19 +18,23 @@ from urllib.parse import urlsplit
 import orjson
 
 from proxy.features.lookups.http_lookup import (
-    ANSWERED,
-    FAILURES,
+    FAILURE_TEXTS,
+    LOOKUP_OK,
+    LOOKUP_TIMED_OUT,
+    LOOKUP_UNREACHABLE,
     PUSH_URL,
-    TOO_LARGE,
-    TOO_LATE,
-    TOO_MANY,
-    UNREACHABLE,
+    RESPONSE_TOO_LARGE,
+    TOO_MANY_LOOKUPS,
     HttpLookupRequest,
     encode_http_result,
 )
 from proxy.features.stir_shaken.certificates import CERTIFICATE_LOOKUP, CertificateResult
 from workers.lookups.http_client import HttpClient
-from workers.lookups.unknown_tokens import NOT_SENT, TOKEN_UNKNOWN, is_device_token_unknown
+from workers.lookups.unknown_tokens import (
+    PUSH_NOT_SENT_STATUS,
+    TOKEN_UNKNOWN,
+    is_device_token_unknown,
+)
 from workers.lookups.webhook import WebhookSender
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, RetryingInboxSender
@@ -41,11 +45,11 @@ if TYPE_CHECKING:
     from workers.lookups.certificate_service import CertificateService
     from workers.lookups.push_services import PushServiceClient
 
-BATCH: Final = 64
+MESSAGES_PER_BATCH: Final = 64
 HEARTBEAT_INTERVAL_S: Final = 0.2  # heartbeat interval; also catches queries whose wake-up was lost
 DELIVERY_RETRY_S: Final = 0.005  # retry interval for delivering a result to a busy worker
 WARNING_INTERVAL_S: Final = 60.0  # minimum interval between warnings about one push service
-TOKEN_ERROR_STATUSES: Final = (TOKEN_UNKNOWN, NOT_SENT)
+TOKEN_ERROR_STATUSES: Final = (TOKEN_UNKNOWN, PUSH_NOT_SENT_STATUS)
 
 
 def run(child: ChildProcessContext) -> int:
@@ -70,10 +74,10 @@ class HttpLookupService:
         self.is_retry_scheduled = False
         self.client = HttpClient(self.settings.answer_bytes)
         self.open_lookups = 0
-        self.pushes: set[asyncio.Task[None]] = set()
+        self.push_tasks: set[asyncio.Task[None]] = set()
         # direct APNs and FCM client, if keys are configured
         self.services: PushServiceClient | None = None
-        self.silent_until: dict[str, float] = {}  # by service
+        self.log_suppressed_until: dict[str, float] = {}  # by service
         self.stop_event = asyncio.Event()
         self.certificates: CertificateService | None = None
 
@@ -102,7 +106,7 @@ class HttpLookupService:
                     task.result()  # the webhook task only ends with an exception; raise it
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.stop_event.wait(), HEARTBEAT_INTERVAL_S)
-        under_way = self.pushes | webhook
+        under_way = self.push_tasks | webhook
         for task in under_way:
             task.cancel()
         await asyncio.gather(*under_way, return_exceptions=True)
@@ -117,7 +121,7 @@ class HttpLookupService:
         """Start an HTTP request for every query in the mailbox."""
         self.mailbox.clear_wakeup()
         while True:
-            for data in self.mailbox.pop_messages(BATCH):
+            for data in self.mailbox.pop_messages(MESSAGES_PER_BATCH):
                 self.start_query(HttpLookupRequest.decode(data))
             if self.mailbox.prepare_to_sleep():
                 return
@@ -134,82 +138,82 @@ class HttpLookupService:
             self.certificates = CertificateService(self.child)
         return self.certificates
 
-    def send_certificate(self, question: HttpLookupRequest, result: CertificateResult) -> None:
+    def send_certificate(self, query: HttpLookupRequest, result: CertificateResult) -> None:
         """Send the result of a certificate lookup to its worker."""
-        self.send_result(question, 200, ANSWERED, result.encode())
+        self.send_result(query, 200, LOOKUP_OK, result.encode())
 
-    def start_certificate_lookup(self, question: HttpLookupRequest) -> None:
+    def start_certificate_lookup(self, query: HttpLookupRequest) -> None:
         """Get a certificate from the cache or from its repository."""
         self.child.heartbeat()  # applies a reload that the worker has already applied
         if self.child.config.stir.authorities is None:
-            self.send_result(question, 0, UNREACHABLE)
+            self.send_result(query, 0, LOOKUP_UNREACHABLE)
         else:
-            url = question.url.removeprefix(CERTIFICATE_LOOKUP)
-            self.certificate_service().get(url, partial(self.send_certificate, question))
+            url = query.url.removeprefix(CERTIFICATE_LOOKUP)
+            self.certificate_service().get(url, partial(self.send_certificate, query))
 
-    def start_query(self, question: HttpLookupRequest) -> None:
+    def start_query(self, query: HttpLookupRequest) -> None:
         """Start the HTTP request that a worker has asked for.
 
-        If the limit on concurrent requests is reached, send the worker the failure `TOO_MANY`
-        instead. The time limit covers everything from DNS to the last byte.
+        If the limit on concurrent requests is reached, send the worker the failure
+        `TOO_MANY_LOOKUPS` instead. The time limit covers everything from DNS to the last byte.
         """
-        if question.url.startswith(CERTIFICATE_LOOKUP):
-            self.start_certificate_lookup(question)
-        elif question.url == PUSH_URL and len(self.pushes) < self.child.config.push.at_once:
-            task = asyncio.create_task(self.run_push(question))
-            self.pushes.add(task)
-            task.add_done_callback(self.pushes.discard)
-        elif question.url != PUSH_URL and self.open_lookups < self.settings.at_once:
+        if query.url.startswith(CERTIFICATE_LOOKUP):
+            self.start_certificate_lookup(query)
+        elif query.url == PUSH_URL and len(self.push_tasks) < self.child.config.push.at_once:
+            task = asyncio.create_task(self.run_push(query))
+            self.push_tasks.add(task)
+            task.add_done_callback(self.push_tasks.discard)
+        elif query.url != PUSH_URL and self.open_lookups < self.settings.at_once:
             self.open_lookups += 1
             self.client.request(
-                question.url,
-                question.body,
-                question.content_type,
-                question.timeout_ms / 1_000,
-                partial(self.on_lookup_response, question),
-                may_repeat=question.body is None,
+                query.url,
+                query.body,
+                query.content_type,
+                query.timeout_ms / 1_000,
+                partial(self.on_lookup_response, query),
+                may_repeat=query.body is None,
             )
         else:
-            self.send_result(question, 0, TOO_MANY)
+            self.send_result(query, 0, TOO_MANY_LOOKUPS)
 
     def on_lookup_response(
-        self, question: HttpLookupRequest, status: int, body: bytes, error: Exception | None
+        self, query: HttpLookupRequest, status: int, body: bytes, error: Exception | None
     ) -> None:
         """Send the outcome of a policy's HTTP request to its worker."""
         self.open_lookups -= 1
         if error is not None:
-            self.send_failure(question, error)
+            self.send_failure(query, error)
         elif len(body) > self.settings.answer_bytes:
-            self.send_result(question, 0, TOO_LARGE)
+            self.send_result(query, 0, RESPONSE_TOO_LARGE)
             self.child.log.warning(
                 "HTTP response exceeds [lookups] answer_bytes",
-                host=_host_of(question.url),
+                host=_host_of(query.url),
                 limit=self.settings.answer_bytes,
             )
         else:
-            self.send_result(question, status, ANSWERED, body)
+            self.send_result(query, status, LOOKUP_OK, body)
 
-    async def run_push(self, question: HttpLookupRequest) -> None:
+    async def run_push(self, query: HttpLookupRequest) -> None:
         """Send a push notification, and its outcome to the worker."""
         try:
-            async with asyncio.timeout(question.timeout_ms / 1_000):
-                status = await self.send_push(question)
+            async with asyncio.timeout(query.timeout_ms / 1_000):
+                status = await self.send_push(query)
         except (OSError, ValueError) as error:
-            self.send_failure(question, error)
+            self.send_failure(query, error)
         else:
-            self.send_result(question, status, ANSWERED)
+            self.send_result(query, status, LOOKUP_OK)
 
-    async def send_push(self, question: HttpLookupRequest) -> int:
+    async def send_push(self, query: HttpLookupRequest) -> int:
         """Send a push notification; return the HTTP status, 410 if the device token is unknown."""
-        push = orjson.loads(question.body or b"")
+        push = orjson.loads(query.body or b"")
         if self.services is not None and self.services.supports_provider(push["provider"]):
             return await self.services.send(push)
         responses: asyncio.Queue[tuple[int, bytes, Exception | None]] = asyncio.Queue()
         self.client.request(
             self.child.config.push.url,
-            question.body,
-            question.content_type,
-            question.timeout_ms / 1_000,
+            query.body,
+            query.content_type,
+            query.timeout_ms / 1_000,
             lambda *response: responses.put_nowait(response),
             may_repeat=True,
         )
@@ -218,14 +222,14 @@ class HttpLookupService:
             raise error
         return TOKEN_UNKNOWN if is_device_token_unknown(status, body) else status
 
-    def send_failure(self, question: HttpLookupRequest, error: Exception) -> None:
+    def send_failure(self, query: HttpLookupRequest, error: Exception) -> None:
         """Tell the worker that its request has timed out or that the server is unreachable."""
         if isinstance(error, TimeoutError):
-            self.send_result(question, 0, TOO_LATE)
+            self.send_result(query, 0, LOOKUP_TIMED_OUT)
             return
-        self.send_result(question, 0, UNREACHABLE)
+        self.send_result(query, 0, LOOKUP_UNREACHABLE)
         self.child.log.debug(
-            "HTTP lookup failed", host=_host_of(question.url), error=type(error).__name__
+            "HTTP lookup failed", host=_host_of(query.url), error=type(error).__name__
         )
 
     def send_result(
@@ -235,17 +239,19 @@ class HttpLookupService:
         locked.
         """
         if question.url == PUSH_URL and not 200 <= status < 300:
-            self._log_push_failure(question, status, FAILURES[failure])
+            self._log_push_failure(question, status, FAILURE_TEXTS[failure])
         data = encode_http_result(question.lookup_id, status, failure, body)
         self.deliveries.send(question.worker_index, InternalMessage.HTTP_RESULT, data)
         if self.deliveries.pending and not self.is_retry_scheduled:
             self._retry_deliveries()
 
-    def _log_push_failure(self, question: HttpLookupRequest, status: int, reason: str) -> None:
+    def _log_push_failure(self, query: HttpLookupRequest, status: int, reason: str) -> None:
         """Log a failed push, at most once a minute per service; token errors are not logged."""
-        provider, now = orjson.loads(question.body or b"")["provider"], time.monotonic()
-        if status not in TOKEN_ERROR_STATUSES and now >= self.silent_until.get(provider, 0.0):
-            self.silent_until[provider] = now + WARNING_INTERVAL_S
+        provider, now = orjson.loads(query.body or b"")["provider"], time.monotonic()
+        if status not in TOKEN_ERROR_STATUSES and now >= self.log_suppressed_until.get(
+            provider, 0.0
+        ):
+            self.log_suppressed_until[provider] = now + WARNING_INTERVAL_S
             self.child.log.warning("push failed", service=provider, code=status, reason=reason)
 
     def _retry_deliveries(self) -> None:

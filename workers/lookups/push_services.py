@@ -15,23 +15,29 @@ import httpx2
 import jwt
 import orjson
 
-from workers.lookups.unknown_tokens import NOT_SENT, TOKEN_UNKNOWN, is_device_token_unknown
+from workers.lookups.unknown_tokens import (
+    PUSH_NOT_SENT_STATUS,
+    TOKEN_UNKNOWN,
+    is_device_token_unknown,
+)
 from workers.settings.push import APNS_PROVIDERS, APPLE_KEY_FILE_NAME, FCM_PROVIDERS, PushSettings
 
-HOSTS: Final = {
+PUSH_SERVICE_URLS: Final = {
     "apns": "https://api.push.apple.com",
     "apns.dev": "https://api.sandbox.push.apple.com",
     "fcm": "https://fcm.googleapis.com",
 }
-SCOPE: Final = "https://www.googleapis.com/auth/firebase.messaging"
-GRANT: Final = "urn:ietf:params:oauth:grant-type:jwt-bearer"
+FCM_OAUTH_SCOPE: Final = "https://www.googleapis.com/auth/firebase.messaging"
+JWT_BEARER_GRANT_TYPE: Final = "urn:ietf:params:oauth:grant-type:jwt-bearer"
 TOKEN_RETRY_S: Final = 2.0  # retry delay after failing to obtain an auth token
 TOKEN_LIFETIME_S: Final = 2_400  # Apple accepts a token for 20 to 60 minutes, Google for an hour
 WRONG_TEAM_STATUS: Final = 403  # the app belongs to another team, for which the key is not valid
-APP: Final = re.compile(r"(?:([A-Z0-9]{10})\.)?([A-Za-z0-9.-]+)")  # team ID and bundle ID
+APNS_PN_PARAM_PATTERN: Final = re.compile(
+    r"(?:([A-Z0-9]{10})\.)?([A-Za-z0-9.-]+)"
+)  # team ID and bundle ID
 
 # Connections are multiplexed and kept open: Apple treats frequent reconnects as an attack.
-CONNECTIONS: Final = httpx2.Limits(max_connections=16, keepalive_expiry=None)
+CONNECTION_LIMITS: Final = httpx2.Limits(max_connections=16, keepalive_expiry=None)
 KEEPALIVE_OPTIONS: Final = (  # keeps firewall state alive, and detects quickly when it is lost
     (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
     (socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 60),
@@ -43,7 +49,7 @@ KEEPALIVE_OPTIONS: Final = (  # keeps firewall state alive, and detects quickly 
 def _create_http2_client() -> httpx2.AsyncClient:
     """Create an HTTP/2 client with long-lived connections."""
     way = httpx2.AsyncHTTPTransport(
-        http1=False, http2=True, limits=CONNECTIONS, socket_options=KEEPALIVE_OPTIONS
+        http1=False, http2=True, limits=CONNECTION_LIMITS, socket_options=KEEPALIVE_OPTIONS
     )
     return httpx2.AsyncClient(transport=way)
 
@@ -52,27 +58,30 @@ class PushAuthToken:
     """Auth token for one push service, renewed when it expires or the service rejects it."""
 
     def __init__(self, make: Callable[[int], Awaitable[str]]) -> None:
-        self.make = make
+        self.create_token = make
         self.token = ""
-        self.made_at = 0.0
-        self.pause_s = 0.0  # backoff before the next renewal while tokens keep being rejected
+        self.created_at = 0.0
+        # backoff before the next renewal while tokens keep being rejected
+        self.renewal_backoff_s = 0.0
         self.failed_until = 0.0
-        self.renewing = asyncio.Lock()
+        self.renewal_lock = asyncio.Lock()
 
     async def get(self, refused: str = "") -> str:
         """Return the current auth token, renewing it if it has expired or equals `refused`.
 
         Renewals back off, because the services also reject tokens that are renewed too often.
         """
-        async with self.renewing:
+        async with self.renewal_lock:
             now = time.time()
-            life_s = self.pause_s if refused == self.token else TOKEN_LIFETIME_S
+            life_s = self.renewal_backoff_s if refused == self.token else TOKEN_LIFETIME_S
             if time.monotonic() < self.failed_until:
                 raise ConnectionError("authentication at the push service failed")
-            if not 0 <= now - self.made_at < life_s:  # the clock may have been set back
+            if not 0 <= now - self.created_at < life_s:  # the clock may have been set back
                 self.failed_until = time.monotonic() + TOKEN_RETRY_S  # cleared below on success
-                self.token, self.made_at = await self.make(int(now)), now
-                self.pause_s = min(max(1.0, 2 * self.pause_s), TOKEN_LIFETIME_S) if refused else 0.0
+                self.token, self.created_at = await self.create_token(int(now)), now
+                self.renewal_backoff_s = (
+                    min(max(1.0, 2 * self.renewal_backoff_s), TOKEN_LIFETIME_S) if refused else 0.0
+                )
                 self.failed_until = 0.0
             return self.token
 
@@ -80,26 +89,26 @@ class PushAuthToken:
 class PushServiceClient:
     """Client for the push services that have keys configured; `hosts` gives their base URLs."""
 
-    def __init__(self, settings: PushSettings, hosts: dict[str, str] = HOSTS) -> None:
+    def __init__(self, settings: PushSettings, hosts: dict[str, str] = PUSH_SERVICE_URLS) -> None:
         self.hosts = hosts
         self.apple_key, self.key_id = "", ""
-        self.account: dict[str, str] = {}
-        self.team = settings.apple_team
-        self.apple = PushAuthToken(lambda now: self._apple_token(self.team, now))
-        self.google = PushAuthToken(self._google_token)
+        self.google_account: dict[str, str] = {}
+        self.apple_team_id = settings.apple_team
+        self.apns_auth = PushAuthToken(lambda now: self._apple_token(self.apple_team_id, now))
+        self.fcm_auth = PushAuthToken(self._google_token)
         if settings.apple_key is not None:
             self.apple_key = settings.apple_key.read_text()
             found = APPLE_KEY_FILE_NAME.fullmatch(settings.apple_key.name)
             self.key_id = found[1] if found else ""
         if settings.google_account is not None:
-            self.account = orjson.loads(settings.google_account.read_bytes())
+            self.google_account = orjson.loads(settings.google_account.read_bytes())
         self.client = _create_http2_client()
 
     def supports_provider(self, provider: str) -> bool:
         """Return True if pushes for this `pn-provider` value can be sent directly."""
         return bool(
             (self.apple_key and provider in APNS_PROVIDERS)
-            or (self.account and provider in FCM_PROVIDERS)
+            or (self.google_account and provider in FCM_PROVIDERS)
         )
 
     async def send(self, push: dict[str, str]) -> int:
@@ -120,17 +129,17 @@ class PushServiceClient:
         No push is sent for a `cancel` event: an app that finds no call after a push ends it by
         itself.
         """
-        app = APP.fullmatch(push["param"])
+        app = APNS_PN_PARAM_PATTERN.fullmatch(push["param"])
         if app is None:
             return TOKEN_UNKNOWN
-        team, topic = app[1] or self.team, app[2]
-        if not team or team != (self.team or team):
+        team, topic = app[1] or self.apple_team_id, app[2]
+        if not team or team != (self.apple_team_id or team):
             return WRONG_TEAM_STATUS
         is_call, by_call = push["event"] == "call", topic.endswith(".voip")
         if push["event"] == "cancel":
             return 200
         if by_call and not is_call:
-            return NOT_SENT
+            return PUSH_NOT_SENT_STATUS
         url = f"{self.hosts[push['provider']]}/3/device/{quote(str(push['prid']), safe='')}"
         headers = {
             "apns-topic": topic,
@@ -146,14 +155,14 @@ class PushServiceClient:
             else {"alert": text, "sound": "default"},
             **_call_payload_fields(push),
         }
-        if self.team:
-            return await _post_push(self.client, self.apple, url, headers, body)
+        if self.apple_team_id:
+            return await _post_push(self.client, self.apns_auth, url, headers, body)
         # only Apple can tell whether this team matches the key
         async with _create_http2_client() as client:
             login = PushAuthToken(partial(self._apple_token, team))
             status = await _post_push(client, login, url, headers, body)
             if status == 200:
-                self.team, self.apple = team, login
+                self.apple_team_id, self.apns_auth = team, login
             return status
 
     async def _apple_token(self, team: str, now: int) -> str:
@@ -168,16 +177,18 @@ class PushServiceClient:
             "android": {"priority": "high", "ttl": "30s"},
             "data": {"event": push["event"], **_call_payload_fields(push)},
         }
-        project = self.account["project_id"]
+        project = self.google_account["project_id"]
         url = f"{self.hosts[push['provider']]}/v1/projects/{project}/messages:send"
-        return await _post_push(self.client, self.google, url, {}, {"message": message})
+        return await _post_push(self.client, self.fcm_auth, url, {}, {"message": message})
 
     async def _google_token(self, now: int) -> str:
         """Fetch an OAuth access token for the Google service account."""
-        uri, mail = self.account["token_uri"], self.account["client_email"]
-        claims = {"iss": mail, "scope": SCOPE, "aud": uri, "iat": now, "exp": now + 3_600}
-        signed = jwt.encode(claims, self.account["private_key"], "RS256")
-        answer = await self.client.post(uri, data={"grant_type": GRANT, "assertion": signed})
+        uri, mail = self.google_account["token_uri"], self.google_account["client_email"]
+        claims = {"iss": mail, "scope": FCM_OAUTH_SCOPE, "aud": uri, "iat": now, "exp": now + 3_600}
+        signed = jwt.encode(claims, self.google_account["private_key"], "RS256")
+        answer = await self.client.post(
+            uri, data={"grant_type": JWT_BEARER_GRANT_TYPE, "assertion": signed}
+        )
         answer.raise_for_status()
         return f"Bearer {answer.json()['access_token']}"
 
@@ -190,30 +201,30 @@ def _call_payload_fields(push: dict[str, str]) -> dict[str, str]:
 
 async def _post_push(
     client: httpx2.AsyncClient,
-    login: PushAuthToken,
+    auth_token: PushAuthToken,
     url: str,
     headers: dict[str, str],
     body: object,
 ) -> int:
     """POST to a push service, retrying once on a broken connection or a rejected auth token."""
-    token, content = await login.get(), orjson.dumps(body)
+    token, content = await auth_token.get(), orjson.dumps(body)
     for attempt in (1, 2):
         headers["authorization"] = token
         try:
-            answer = await client.post(url, headers=headers, content=content)
+            response = await client.post(url, headers=headers, content=content)
         except (httpx2.NetworkError, httpx2.RemoteProtocolError):
             if attempt == 1:
                 continue  # the service has just closed an idle connection
             raise
-        if answer.status_code != 401 and b'ProviderToken"' not in answer.content:
-            login.pause_s = 0.0
+        if response.status_code != 401 and b'ProviderToken"' not in response.content:
+            auth_token.renewal_backoff_s = 0.0
             break
-        renewed = await login.get(refused=token)
+        renewed = await auth_token.get(refused=token)
         if renewed == token:
             break
         token = renewed
     return (
         TOKEN_UNKNOWN
-        if is_device_token_unknown(answer.status_code, answer.content)
-        else answer.status_code
+        if is_device_token_unknown(response.status_code, response.content)
+        else response.status_code
     )

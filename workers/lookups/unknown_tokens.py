@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 TOKEN_UNKNOWN: Final = 410  # the push service no longer knows the token
-NOT_SENT: Final = 405  # a VoIP token may only announce calls, and this push was for a message
+# a VoIP token may only announce calls, and this push was for a message
+PUSH_NOT_SENT_STATUS: Final = 405
 
 # Found in APNs and FCM responses when a device token is expired or invalid.
 BAD_TOKEN_MARKERS: Final = (

@@ -1,8 +1,8 @@
-"""The notifier process: follows the change ring (R10) and asks workers to send NOTIFYs.
+"""The notifier process: reads the shared log of table changes and asks workers to send NOTIFYs.
 
 Without subscriptions it only checks whether any appear. All its state can be rebuilt from the
-tables. After any process or node dies, it notifies the watchers again, because the last NOTIFY may
-have been lost with it.
+tables (design rule R10). After any process or node dies, it notifies the watchers again, because
+the last NOTIFY may have been lost with it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from proxy.errors import LockTimeout
 from proxy.limits.counters import LOCK_TIMEOUTS
 from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutoffs
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.changes import OVERRUN, READ, WAITING
+from proxy.shm.changes import ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED, NO_ENTRY_YET
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.table_ids import DIALOGS, LOCATION, READER_NOTIFIER, SUBSCRIPTIONS
@@ -72,30 +72,32 @@ class NotifierProcess:
     ) -> None:
         self._child = child
         self._subscriptions = subscriptions
-        self._table = calls
+        self._dialog_table = calls
         self._cluster = child.tables.cluster
-        self._reader = ChangeReader(child.tables.changes)
+        self._change_reader = ChangeReader(child.tables.changes)
         self._counters = child.tables.slots.counters(child.slot)
         self._notifier: Notifier | None = None  # None while there are no subscriptions
         self._is_index_complete = False  # the call index is complete
         self._liveness_check_at = 0.0
-        self._names: tuple[object, ...] = ()  # the domain configuration that the index is based on
-        self._tags = 0 if self._cluster is None else self._cluster.tag_change_count()
-        self._alive: set[int] = set()
+        self._indexed_domain_config: tuple[
+            object, ...
+        ] = ()  # the domain configuration that the index is based on
+        self._tag_change_count = 0 if self._cluster is None else self._cluster.tag_change_count()
+        self._live_processes: set[int] = set()
         # calls may have ended before this node took them over
         self._needs_call_probes = not child.previous_heartbeat_at
-        self._head = -1  # the change ring's head at the last iteration
+        self._last_ring_head = -1  # the change ring's head at the last iteration
         # the list last sent to the workers; None forces a resend
         self._watchers_at_limit: list[bytes] | None = None
 
     def run_iteration(self, now: float, wall_ms: int) -> int:
         """Run one loop iteration and return the milliseconds until the next."""
-        ring = self._reader.ring
+        ring = self._change_reader.ring
         ring.cancel_reader_wakeup(READER_NOTIFIER)
         self.tick(now, wall_ms)
-        before, self._head = self._head, ring.head_position
-        is_busy = self._notifier is not None or self._head != before
-        if is_busy or not ring.request_reader_wakeup(READER_NOTIFIER, self._head):
+        before, self._last_ring_head = self._last_ring_head, ring.head_position
+        is_busy = self._notifier is not None or self._last_ring_head != before
+        if is_busy or not ring.request_reader_wakeup(READER_NOTIFIER, self._last_ring_head):
             return POLL_INTERVAL_MS
         return IDLE_SLEEP_MS
 
@@ -128,8 +130,13 @@ class NotifierProcess:
         if self._child.tables.lists is not None:
             found = self._child.tables.lists.read_rows(DOMAINS_LIST)
             domains.load_rows(found[1] if found else ())
-        calls = UserCalls(self._table, self._child.tables.location, domains)
-        ways = (self._is_responsible, self._send, self._probe_call, self._horizon)
+        calls = UserCalls(self._dialog_table, self._child.tables.location, domains)
+        ways = (
+            self._is_responsible,
+            self._request_notify,
+            self._request_dialog_ping,
+            self._get_expiry_cutoffs,
+        )
         shows_callers = self._child.config.dialog.lamps_show_callers
         return Notifier(self._subscriptions, calls, *ways, shows_callers, self._is_connected)
 
@@ -157,27 +164,33 @@ class NotifierProcess:
         names = (config.node.domains, generation, config.dialog.lamps_show_callers)
         alive = {row.pid for row in self._child.tables.slots.occupied_rows()}
         tags = 0 if self._cluster is None else self._cluster.tag_change_count()
-        if names != self._names:
+        if names != self._indexed_domain_config:
             self._notifier = None
-        elif self._notifier is not None and (tags != self._tags or self._alive - alive):
-            self._notifier.resend_recent_notifies(now, tags != self._tags)
-        self._needs_call_probes |= tags != self._tags
-        if alive - self._alive:
+        elif self._notifier is not None and (
+            tags != self._tag_change_count or self._live_processes - alive
+        ):
+            self._notifier.resend_recent_notifies(now, tags != self._tag_change_count)
+        self._needs_call_probes |= tags != self._tag_change_count
+        if alive - self._live_processes:
             self._watchers_at_limit = None
-        self._names, self._alive, self._tags = names, alive, tags
+        self._indexed_domain_config, self._live_processes, self._tag_change_count = (
+            names,
+            alive,
+            tags,
+        )
 
     def _rescan(self, notifier: Notifier, now: float, wall: int) -> None:
         """Rebuild the call index and the list of watched users with a full table scan."""
-        self._reader.skip_to_ring_head()
+        self._change_reader.skip_to_ring_head()
         notifier.calls.clear()
         parties: set[bytes] = set()
-        for key, payload in self._records(self._table):
+        for key, payload in self._iter_records(self._dialog_table):
             parties |= notifier.calls.update_call(key, payload)
-        for aor in {watched_aor(key) for key, _ in self._records(self._subscriptions.table)}:
+        for aor in {watched_aor(key) for key, _ in self._iter_records(self._subscriptions.table)}:
             notifier.on_user_scanned(aor, now, wall)
         notifier.on_call_change(parties, now)
 
-    def _records(self, table: SharedHashTable) -> Iterator[tuple[bytes, bytes]]:
+    def _iter_records(self, table: SharedHashTable) -> Iterator[tuple[bytes, bytes]]:
         for records in iter_batches(table.scan, SCAN_BATCH_SIZE):
             yield from records
             self._child.heartbeat_and_yield()
@@ -188,32 +201,36 @@ class NotifierProcess:
         They are read from the change ring, the shared log of table writes. Return False if entries
         were lost, in which case the tables must be rescanned.
         """
-        ring = self._reader.ring
+        ring = self._change_reader.ring
         changed: dict[int, set[bytes]] = {each: set() for each in FOLLOWED_TABLES}
         for _ in range(CHANGE_BATCH_SIZE):
-            state = self._reader.read_next_entry(int(now * 1_000))
-            if state == WAITING:
+            state = self._change_reader.read_next_entry(int(now * 1_000))
+            if state == NO_ENTRY_YET:
                 break
-            if state == OVERRUN or (state != READ and ring.table in changed):
+            if state == ENTRY_OVERWRITTEN or (
+                state != ENTRY_RECORD_CHANGED and ring.table in changed
+            ):
                 return False
             if ring.table in changed:
                 changed[ring.table].add(ring.key)
         for key in changed[DIALOGS]:
-            notifier.on_call_change(notifier.calls.update_call(key, self._table.read(key)), now)
+            notifier.on_call_change(
+                notifier.calls.update_call(key, self._dialog_table.read(key)), now
+            )
         for key in changed[SUBSCRIPTIONS]:
             notifier.on_subscription_change(watched_aor(key), now)
         for aor in changed[LOCATION]:
             notifier.on_registration_change(aor, now, wall)
         return True
 
-    def _publish_watchers_at_limit(self, greedy: list[bytes]) -> None:
+    def _publish_watchers_at_limit(self, watchers: list[bytes]) -> None:
         """Tell the workers which subscribers have reached their limit of watched users.
 
         The list is only sent if it has changed since the last time.
         """
-        if greedy != self._watchers_at_limit:
-            self._watchers_at_limit = greedy
-            names = encode_pairs([(b"", name) for name in greedy])
+        if watchers != self._watchers_at_limit:
+            self._watchers_at_limit = watchers
+            names = encode_pairs([(b"", name) for name in watchers])
             broadcast_to_workers(self._child, InternalMessage.SUBSCRIBERS_AT_LIMIT, names)
 
     def _is_responsible(self, watcher: Binding) -> bool:
@@ -221,15 +238,15 @@ class NotifierProcess:
             watcher.tag, watcher.origin
         )
 
-    def _send(self, notice: Notification) -> bool:
-        call_id, message = notice.watcher.call_id, notice.encode()
+    def _request_notify(self, notification: Notification) -> bool:
+        call_id, message = notification.watcher.call_id, notification.encode()
         return send_to_call_owner(self._child, call_id, InternalMessage.NOTIFY, message)
 
-    def _probe_call(self, key: bytes) -> bool:
+    def _request_dialog_ping(self, key: bytes) -> bool:
         call_id = key.partition(b"\0")[0]
         return send_to_call_owner(self._child, call_id, InternalMessage.PING_DIALOG, key)
 
-    def _horizon(self, wall: int) -> BindingExpiryCutoffs:
+    def _get_expiry_cutoffs(self, wall: int) -> BindingExpiryCutoffs:
         if self._cluster is None:
             return standalone_expiry_cutoffs(self._subscriptions.node, wall)
         node, grace, before = self._cluster.expiry_cutoffs(self._subscriptions.tag)

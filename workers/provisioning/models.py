@@ -20,26 +20,31 @@ from workers.storage.gateway_rows import UnknownSocketError, resolve_socket_to_l
 MAX_BATCH_ENTRIES: Final = 1_000
 MAX_ADDRESSES: Final = 1_000  # in one group
 MAX_RULES: Final = 100  # for one prefix
-MAX_NUMBER: Final = 1_000_000
+MAX_INTEGER_VALUE: Final = 1_000_000
 
-HOST: Final = r"(?:[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*\.?|\[[0-9A-Fa-f]*:[0-9A-Fa-f:.]+\])"
-GATEWAY: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
-GROUP: Final = r"(?:0|[1-9][0-9]{0,8})"
-PREFIX: Final = r"(?:-|\+|\+?[0-9*#]{1,62}|[A-Za-z][0-9A-Za-z+*#._-]{0,62})"
-OCTET: Final = r"(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
-IP: Final = rf"(?:(?:{OCTET}\.){{3}}{OCTET}|[0-9A-Fa-f]{{0,4}}:[0-9A-Fa-f:.]{{1,40}})"
-ANY_NUMBER: Final = "-"  # stands for the empty prefix, which a URL path cannot express
-PRINTABLE: Final = r"^[^\x00-\x1f\x7f]*$"
+HOST_REGEX: Final = r"(?:[A-Za-z0-9_-]+(?:\.[A-Za-z0-9_-]+)*\.?|\[[0-9A-Fa-f]*:[0-9A-Fa-f:.]+\])"
+GATEWAY_NAME_REGEX: Final = r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}"
+ROUTE_GROUP_REGEX: Final = r"(?:0|[1-9][0-9]{0,8})"
+ROUTE_PREFIX_REGEX: Final = r"(?:-|\+|\+?[0-9*#]{1,62}|[A-Za-z][0-9A-Za-z+*#._-]{0,62})"
+IPV4_OCTET_REGEX: Final = r"(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
+IP_ADDRESS_REGEX: Final = (
+    rf"(?:(?:{IPV4_OCTET_REGEX}\.){{3}}{IPV4_OCTET_REGEX}|[0-9A-Fa-f]{{0,4}}:[0-9A-Fa-f:.]{{1,40}})"
+)
+# stands for the empty prefix, which a URL path cannot express
+EMPTY_PREFIX_PLACEHOLDER: Final = "-"
+PRINTABLE_REGEX: Final = r"^[^\x00-\x1f\x7f]*$"
 
-UserId = Annotated[str, Field(pattern=rf'^[^\x00-\x20\x7f"\\@]{{1,64}}@{HOST}$', max_length=129)]
-DomainId = Annotated[str, Field(pattern=f"^{HOST}$", max_length=64)]
-GatewayId = Annotated[str, Field(pattern=f"^{GATEWAY}$")]
+UserId = Annotated[
+    str, Field(pattern=rf'^[^\x00-\x20\x7f"\\@]{{1,64}}@{HOST_REGEX}$', max_length=129)
+]
+DomainId = Annotated[str, Field(pattern=f"^{HOST_REGEX}$", max_length=64)]
+GatewayId = Annotated[str, Field(pattern=f"^{GATEWAY_NAME_REGEX}$")]
 AddressGroupId = Annotated[str, Field(pattern="^(?:0|[1-9][0-9]{0,4})$")]
-RouteGroup = Annotated[str, Field(pattern=f"^{GROUP}$")]
-RoutePrefix = Annotated[str, Field(pattern=f"^{PREFIX}$")]
-RouteId = Annotated[str, Field(pattern=f"^{GROUP}/{PREFIX}$")]
+RouteGroup = Annotated[str, Field(pattern=f"^{ROUTE_GROUP_REGEX}$")]
+RoutePrefix = Annotated[str, Field(pattern=f"^{ROUTE_PREFIX_REGEX}$")]
+RouteId = Annotated[str, Field(pattern=f"^{ROUTE_GROUP_REGEX}/{ROUTE_PREFIX_REGEX}$")]
 # MySQL drops trailing spaces from CHAR columns, and the server strips them when it loads a row.
-Text = Annotated[str, Field(pattern=PRINTABLE), AfterValidator(str.strip)]
+PrintableText = Annotated[str, Field(pattern=PRINTABLE_REGEX), AfterValidator(str.strip)]
 
 
 def _validate_ip(value: str) -> str:
@@ -70,10 +75,10 @@ class Body(BaseModel):
 class User(Body):
     """A subscriber's credentials. A new user needs `password` or `ha1`."""
 
-    password: Annotated[str, Field(min_length=1, max_length=PASSWORD_BYTES, pattern=PRINTABLE)] = (
-        Field(
-            default_factory=str, json_schema_extra={"writeOnly": True}, examples=["correct horse"]
-        )
+    password: Annotated[
+        str, Field(min_length=1, max_length=PASSWORD_BYTES, pattern=PRINTABLE_REGEX)
+    ] = Field(
+        default_factory=str, json_schema_extra={"writeOnly": True}, examples=["correct horse"]
     )
     """The SIP password, at most 256 bytes of UTF-8. If omitted, the credentials are kept."""
 
@@ -96,16 +101,16 @@ class Domain(Body):
     accept_subdomain: bool = False
     """Serve all its subdomains too."""
 
-    attrs: Text = Field("", max_length=255)
+    attrs: PrintableText = Field("", max_length=255)
     """Free text."""
 
 
 class Address(Body):
     """A trusted source address or network."""
 
-    ip: Annotated[str, Field(pattern=f"^{IP}(?:/[0-9]{{1,3}})?$"), AfterValidator(_validate_ip)] = (
-        Field(examples=["192.0.2.0/24"])
-    )
+    ip: Annotated[
+        str, Field(pattern=f"^{IP_ADDRESS_REGEX}(?:/[0-9]{{1,3}})?$"), AfterValidator(_validate_ip)
+    ] = Field(examples=["192.0.2.0/24"])
     """An IPv4 or IPv6 address, or a network in CIDR notation."""
 
     port: int = Field(0, ge=0, le=65_535)
@@ -114,10 +119,10 @@ class Address(Body):
     proto: Literal["any", "udp", "tcp", "tls", "sctp", "ws", "wss"] = "any"
     """The transport."""
 
-    pattern: Text = Field("", max_length=64)
+    pattern: PrintableText = Field("", max_length=64)
     """A shell pattern that the policy can match a value against."""
 
-    context_info: Text = Field("", max_length=32)
+    context_info: PrintableText = Field("", max_length=32)
     """Free text for the policy, such as a customer number."""
 
 
@@ -147,23 +152,23 @@ class Gateway(Body):
     probe: Literal["never", "while_down", "always"] = "never"
     """When to send OPTIONS pings."""
 
-    socket: Annotated[Text, AfterValidator(_validate_socket)] = Field("", max_length=128)
+    socket: Annotated[PrintableText, AfterValidator(_validate_socket)] = Field("", max_length=128)
     """The listener to send from, such as `udp:192.0.2.10:5060`."""
 
-    attrs: Text = Field("", max_length=255)
+    attrs: PrintableText = Field("", max_length=255)
     """Free text for the policy."""
 
-    description: Text = Field("", max_length=128)
+    description: PrintableText = Field("", max_length=128)
     """A comment."""
 
 
 class Destination(Body):
     """A gateway or carrier in a rule."""
 
-    name: str = Field(pattern=f"^#?{GATEWAY}$", examples=["north"])
+    name: str = Field(pattern=f"^#?{GATEWAY_NAME_REGEX}$", examples=["north"])
     """An existing gateway, or `#` and a carrier of the table `dr_carriers`."""
 
-    weight: int = Field(1, ge=0, le=MAX_NUMBER)
+    weight: int = Field(1, ge=0, le=MAX_INTEGER_VALUE)
     """Its share of the calls if the rule's `order` is `weight`."""
 
 
@@ -176,16 +181,16 @@ class Rule(Body):
     order: Literal["listed", "weight"] = "listed"
     """Try the gateways as listed, or in weighted random order."""
 
-    priority: int = Field(0, ge=-MAX_NUMBER, le=MAX_NUMBER)
+    priority: int = Field(0, ge=-MAX_INTEGER_VALUE, le=MAX_INTEGER_VALUE)
     """Among the rules that apply at the time of the call, the highest priority wins."""
 
-    timerec: Annotated[Text, AfterValidator(_validate_timerec)] = Field("", max_length=255)
+    timerec: Annotated[PrintableText, AfterValidator(_validate_timerec)] = Field("", max_length=255)
     """When the rule applies, as an OpenSIPS time recurrence. Empty means always."""
 
-    attrs: Text = Field("", max_length=255)
+    attrs: PrintableText = Field("", max_length=255)
     """Free text for the policy."""
 
-    description: Text = Field("", max_length=128)
+    description: PrintableText = Field("", max_length=128)
     """A comment."""
 
 

@@ -12,7 +12,7 @@ MAX_REPORTED_FIELDS: Final = 20
 MAX_FIELD_NAME: Final = 100  # the name of an unknown field comes from the client
 
 # Replacements for pydantic's messages that mention regular expressions or Python classes.
-_REASONS: Final = {
+_REASON_BY_ERROR_TYPE: Final = {
     "string_pattern_mismatch": "is malformed or contains a character that is not allowed",
     "model_type": "must be a JSON object",
     "extra_forbidden": "is not a known field",
@@ -28,7 +28,9 @@ class Problem(Exception):
         self, status: HTTPStatus, detail: str = "", errors: Iterable[tuple[FieldPath, str]] = ()
     ) -> None:
         self.status = status
-        self.errors = [(_dotted(path), reason) for path, reason in errors][:MAX_REPORTED_FIELDS]
+        self.errors = [(_format_field_path(path), reason) for path, reason in errors][
+            :MAX_REPORTED_FIELDS
+        ]
         super().__init__(detail or "; ".join(map(": ".join, self.errors)) or status.phrase)
 
     def document(self) -> dict[str, Any]:
@@ -55,13 +57,16 @@ def conflict(path: FieldPath, reason: str) -> Problem:
 def from_validation_error(error: ValidationError) -> Problem:
     """Convert pydantic's errors to a 422, leaving out the input, which may be a password."""
     errors = [
-        (each["loc"], _REASONS.get(each["type"]) or each["msg"].removeprefix("Value error, "))
+        (
+            each["loc"],
+            _REASON_BY_ERROR_TYPE.get(each["type"]) or each["msg"].removeprefix("Value error, "),
+        )
         for each in error.errors(include_input=False)
     ]
     return Problem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=errors)
 
 
-def _dotted(path: Sequence[str | int]) -> str:
+def _format_field_path(path: Sequence[str | int]) -> str:
     """Format a field path, such as put[2].password. The empty path is the whole body."""
     text = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in path)
     return text.removeprefix(".")[:MAX_FIELD_NAME] or "body"

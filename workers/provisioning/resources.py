@@ -38,7 +38,7 @@ class Resource:
 
     @cached_property
     def record(self) -> type[Body]:
-        """The model of a body together with its id."""
+        """The pydantic model of one record: the fields of its request body plus its `id`."""
         name, base = f"{self.body.__name__}Record", self.body
         return create_model(name, __base__=base, __doc__=base.__doc__, id=(self.id_type, ...))
 

@@ -22,14 +22,18 @@ WORKBOOK_SIGNATURES: Final = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # .xlsx and .
 # cell at a semicolon or tab, whatever delimiter the file has. An apostrophe in front prevents the
 # evaluation. Apostrophes that are already there get one more, which makes the escaping reversible.
 _FORMULA_START: Final = r"(?='*[ ]*[=+\-@\t\r])"
-_TO_ESCAPE: Final = re.compile(rf"(^|[;\t\r\n]){_FORMULA_START}")
-_ESCAPED: Final = re.compile(rf"(^|[;\t\r\n])'{_FORMULA_START}")
+_UNESCAPED_FORMULA_PATTERN: Final = re.compile(rf"(^|[;\t\r\n]){_FORMULA_START}")
+_ESCAPED_FORMULA_PATTERN: Final = re.compile(rf"(^|[;\t\r\n])'{_FORMULA_START}")
 _TEXT_FORMULA: Final = re.compile(r'="([^"]*)"')  # ="007" keeps leading zeros in Excel
 _NOT_IN_COLUMN_NAME: Final = re.compile(r"[\W_]")
 
 
 class Record(NamedTuple):
-    """A data row: its first line number, its known cells, and whether it has surplus cells."""
+    """One data row of a CSV file.
+
+    It holds the row's first line number, the cells of the known columns, and whether the row has
+    more cells than the header.
+    """
 
     line: int
     cells: dict[str, str]
@@ -37,23 +41,25 @@ class Record(NamedTuple):
 
 
 class Sheet:
-    """A CSV file, of which the given `columns` are read. The header must have the first of them.
+    """A CSV file with a header row, from which only the given `columns` are read.
 
-    Raises SipherdError if the file is not text or has no header. `warnings` lists what was assumed
-    or ignored.
+    The first of `columns` is mandatory. Raises SipherdError if the file is not text or has no
+    header. `warnings` lists what was assumed or ignored.
     """
 
     def __init__(self, data: bytes, columns: Sequence[str], encoding: str | None = None) -> None:
         self.warnings: list[str] = []
         self._lines = io.StringIO(self._decode(data, encoding), newline=None).readlines()
-        self._names = {_NOT_IN_COLUMN_NAME.sub("", name): name for name in columns}
+        self._columns_by_normalized_name = {
+            _NOT_IN_COLUMN_NAME.sub("", name): name for name in columns
+        }
         self._header_index, self._delimiter, self._header = self._find_header(columns[0])
-        self._positions = self._locate_columns()
+        self._column_positions = self._locate_columns()
 
     @property
     def columns(self) -> Collection[str]:
         """The known columns that the file has."""
-        return self._positions.keys()
+        return self._column_positions.keys()
 
     @property
     def line_count(self) -> int:
@@ -79,7 +85,9 @@ class Sheet:
                 is_comment = "".join(stripped[:1]).startswith("#") and not any(stripped[1:])
                 if any(stripped) and not is_comment and stripped != stripped_header:
                     row += [""] * (width - len(row))
-                    cells = {name: _unescape(row[at]) for name, at in self._positions.items()}
+                    cells = {
+                        name: _unescape(row[at]) for name, at in self._column_positions.items()
+                    }
                     yield Record(line, cells, any(stripped[width:]))
                 line = first_line + reader.line_num
         except csv.Error as error:
@@ -105,7 +113,10 @@ class Sheet:
         raise SipherdError(f"line {line} has invalid characters; name the encoding with --encoding")
 
     def _find_header(self, required: str) -> tuple[int, str, list[str]]:
-        """Return the header's line index, delimiter and cells. It has two known columns."""
+        """Find the CSV header row and return its line index, delimiter and cells.
+
+        A row counts as the header if it names the `required` column and another known one.
+        """
         for index, line in enumerate(self._lines[: MAX_LINES_ABOVE_HEADER + 1]):
             for delimiter in DELIMITERS:
                 with suppress(csv.Error):
@@ -113,7 +124,9 @@ class Sheet:
                     known = {self._column_of(cell) for cell in cells} - {""}
                     if required in known and len(known) > 1:
                         return index, delimiter, cells
-        others = ", ".join(name for name in self._names.values() if name != required)
+        others = ", ".join(
+            name for name in self._columns_by_normalized_name.values() if name != required
+        )
         raise SipherdError(f"no header found; it needs {required} and any of {others}")
 
     def _locate_columns(self) -> dict[str, int]:
@@ -133,12 +146,12 @@ class Sheet:
 
     def _column_of(self, cell: str) -> str:
         """Return the column that a header cell names, ignoring case and punctuation, or ""."""
-        return self._names.get(_NOT_IN_COLUMN_NAME.sub("", cell.lower()), "")
+        return self._columns_by_normalized_name.get(_NOT_IN_COLUMN_NAME.sub("", cell.lower()), "")
 
 
 def _unescape(cell: str) -> str:
     if "'" in cell:
-        return _ESCAPED.sub(r"\1", cell)
+        return _ESCAPED_FORMULA_PATTERN.sub(r"\1", cell)
     if cell.startswith("=") and (quoted := _TEXT_FORMULA.fullmatch(cell)):
         return quoted[1]
     return cell
@@ -147,4 +160,4 @@ def _unescape(cell: str) -> str:
 def write_csv(file: TextIO, rows: Iterable[Sequence[str]]) -> None:
     """Write comma-separated rows, escaping cells that a spreadsheet would run as formulas."""
     writer = csv.writer(file, lineterminator="\n")
-    writer.writerows([_TO_ESCAPE.sub(r"\1'", cell) for cell in row] for row in rows)
+    writer.writerows([_UNESCAPED_FORMULA_PATTERN.sub(r"\1'", cell) for cell in row] for row in rows)

@@ -25,7 +25,14 @@ from proxy.registrar.domains import normalize_domain
 from proxy.shm.row_page import pack_rows
 from proxy.storage import schema
 from proxy.storage.queries import column_to_field
-from workers.provisioning.models import ANY_NUMBER, AddressGroup, Domain, Gateway, Route, Rule
+from workers.provisioning.models import (
+    EMPTY_PREFIX_PLACEHOLDER,
+    AddressGroup,
+    Domain,
+    Gateway,
+    Route,
+    Rule,
+)
 from workers.provisioning.problems import FieldPath, Problem, conflict, invalid
 from workers.provisioning.store import BodyT, Changes, Document, Entry, Page, Store
 from workers.settings.sections import Config
@@ -45,8 +52,8 @@ Row = dict[str, Any]
 class TableStore(Store[BodyT]):
     """Base class for tables in which a record consists of one or more rows."""
 
-    row_key: ClassVar[str] = "id"
-    opensips_column: ClassVar[str] = ""  # a column that Kamailio's table of this name lacks
+    primary_key_column: ClassVar[str] = "id"
+    opensips_only_column: ClassVar[str] = ""  # a column that Kamailio's table of this name lacks
     # If set, the columns that the server copies into a shared list of `[storage] list_bytes`.
     list_columns: ClassVar[Sequence[str]] = ()
 
@@ -55,18 +62,18 @@ class TableStore(Store[BodyT]):
         no_rows = connection.execute(text(f"SELECT * FROM {self.table_name} WHERE 1 = 0"))
         self._columns = tuple(no_rows.keys())
         no_rows.close()
-        if self.opensips_column and self.opensips_column not in self._columns:
+        if self.opensips_only_column and self.opensips_only_column not in self._columns:
             detail = f"Table {self.table_name} does not have the columns of OpenSIPS 3."
             raise Problem(HTTPStatus.CONFLICT, detail)
         self._table = table(self.table_name, *map(column, self._columns))
-        self._records: defaultdict[str, list[Row]] = defaultdict(list)
+        self._rows_by_record_id: defaultdict[str, list[Row]] = defaultdict(list)
         for row in _read_rows(connection, self.table_name):
             with suppress(ValueError):  # the server ignores this row too; `db check` reports it
-                for record_id in self.ids_of(row):
-                    self._records[record_id].append(row)
+                for record_id in self.record_ids_of_row(row):
+                    self._rows_by_record_id[record_id].append(row)
 
     @abstractmethod
-    def ids_of(self, row: Row) -> Iterable[str]:
+    def record_ids_of_row(self, row: Row) -> Iterable[str]:
         """Return the ids of the records that a row belongs to; ValueError if it is unusable."""
 
     @abstractmethod
@@ -77,32 +84,38 @@ class TableStore(Store[BodyT]):
     def rows_for(self, entry: Entry[BodyT]) -> list[Row]:
         """Convert a record to rows."""
 
-    def take_rows(self, record_id: str) -> list[Row]:
-        """Remove a record from the index and return the rows to overwrite or delete."""
-        return sorted(self._records.pop(record_id, []), key=lambda row: row[self.row_key])
+    def pop_record_rows(self, record_id: str) -> list[Row]:
+        """Return a record's database rows, to be overwritten or deleted, and drop it from the
+        cache.
+        """
+        return sorted(
+            self._rows_by_record_id.pop(record_id, []), key=lambda row: row[self.primary_key_column]
+        )
 
     def get(self, record_id: str) -> Document | None:
         """Return a record."""
-        if record_id not in self._records:
+        if record_id not in self._rows_by_record_id:
             return None
-        rows = sorted(self._records[record_id], key=lambda row: row[self.row_key])
+        rows = sorted(
+            self._rows_by_record_id[record_id], key=lambda row: row[self.primary_key_column]
+        )
         return {"id": record_id, **self.render(rows)}
 
     def page(self, after: str, limit: int) -> Page:
         """Return records, sorted by id as text."""
-        ids = sorted(each for each in self._records if each > after)
+        ids = sorted(each for each in self._rows_by_record_id if each > after)
         items = [document for each in ids[:limit] if (document := self.get(each))]
         return Page(items, ids[limit - 1] if len(ids) > limit else None)
 
     def put(self, entries: Sequence[Entry[BodyT]]) -> int:
         """Write records, reusing their rows so that row ids and unknown columns are kept."""
-        created = sum(entry.id not in self._records for entry in entries)
+        created = sum(entry.id not in self._rows_by_record_id for entry in entries)
         changed: list[tuple[Row, Row]] = []
         surplus: list[Row] = []
         added: list[Row] = []
         for entry in entries:
             rows = [self._fit_to_table(row, entry.path) for row in self.rows_for(entry)]
-            old_rows = self.take_rows(entry.id)
+            old_rows = self.pop_record_rows(entry.id)
             pairs = zip(old_rows, rows, strict=False)
             changed += [(old, new) for old, new in pairs if old | new != old]
             surplus += old_rows[len(rows) :]
@@ -118,23 +131,23 @@ class TableStore(Store[BodyT]):
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete a record."""
-        exists = record_id in self._records
-        self._delete(self.take_rows(record_id))
+        exists = record_id in self._rows_by_record_id
+        self._delete(self.pop_record_rows(record_id))
         self.changes.table = self.table_name
         return exists
 
     def _update(self, changes: list[tuple[Row, Row]]) -> None:
         """Give each row its new values, which must have the same columns for all rows."""
         if changes:
-            is_row = self._table.c[self.row_key] == bindparam("row_id")
-            values = [new | {"row_id": old[self.row_key]} for old, new in changes]
+            is_row = self._table.c[self.primary_key_column] == bindparam("row_id")
+            values = [new | {"row_id": old[self.primary_key_column]} for old, new in changes]
             self.connection.execute(update(self._table).where(is_row), values)
         for old, new in changes:
             old.update(new)
 
     def _delete(self, rows: list[Row]) -> None:
-        for keys in split_into_write_chunks([row[self.row_key] for row in rows]):
-            is_listed = self._table.c[self.row_key].in_(keys)
+        for keys in split_into_write_chunks([row[self.primary_key_column] for row in rows]):
+            is_listed = self._table.c[self.primary_key_column].in_(keys)
             self.connection.execute(delete(self._table).where(is_listed))
 
     def _fit_to_table(self, row: Row, path: FieldPath) -> Row:
@@ -166,7 +179,7 @@ class DomainStore(TableStore[Domain]):
         """Return the domain in lower case and without a trailing dot."""
         return normalize_domain(record_id.encode()).decode()
 
-    def ids_of(self, row: Row) -> Iterable[str]:
+    def record_ids_of_row(self, row: Row) -> Iterable[str]:
         """Return the row's domain."""
         return [self.canonical_id(read_text_column(row, "domain"), self.config)]
 
@@ -189,7 +202,7 @@ class AddressStore(TableStore[AddressGroup]):
     """The table `address`."""
 
     table_name = "address"
-    opensips_column = "ip"
+    opensips_only_column = "ip"
     list_columns = ADDRESS_COLUMNS
 
     @staticmethod
@@ -199,7 +212,7 @@ class AddressStore(TableStore[AddressGroup]):
             raise ValueError(f"the highest group number is {MAX_ADDRESS_GROUP}")
         return record_id
 
-    def ids_of(self, row: Row) -> Iterable[str]:
+    def record_ids_of_row(self, row: Row) -> Iterable[str]:
         """Return the row's group number."""
         return [str(_parse_address(row).group)]
 
@@ -238,9 +251,9 @@ class GatewayStore(TableStore[Gateway]):
     """The table `dr_gateways`."""
 
     table_name = "dr_gateways"
-    opensips_column = "state"
+    opensips_only_column = "state"
 
-    def ids_of(self, row: Row) -> Iterable[str]:
+    def record_ids_of_row(self, row: Row) -> Iterable[str]:
         """Return the row's gateway name."""
         return [read_text_column(row, "gwid")]
 
@@ -275,9 +288,9 @@ class GatewayStore(TableStore[Gateway]):
 
     def put(self, entries: Sequence[Entry[Gateway]]) -> int:
         """Write gateways, unless the server could not load all of them."""
-        added = {entry.id for entry in entries} - self._records.keys()
+        added = {entry.id for entry in entries} - self._rows_by_record_id.keys()
         if added:
-            names = {*added, *self._records, *_carrier_names(self.connection)}
+            names = {*added, *self._rows_by_record_id, *_carrier_names(self.connection)}
             names.update(name for each in self.config.gateways.values() for name in each.members)
             if len(names) > MAX_GATEWAYS:
                 raise conflict(
@@ -287,7 +300,7 @@ class GatewayStore(TableStore[Gateway]):
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete a gateway, unless a route or a carrier uses it."""
-        if record_id in self._records and (user := self._references.get(record_id)):
+        if record_id in self._rows_by_record_id and (user := self._references.get(record_id)):
             raise conflict(path, f"gateway {record_id} is used by {user}")
         return super().delete(record_id, path)
 
@@ -300,7 +313,7 @@ class GatewayStore(TableStore[Gateway]):
                 found[name] = f"carrier {read_text_column(row, 'carrierid')}"
         for row in _optional_rows(self.connection, "dr_rules"):
             for name, _ in _split_gwlist(row):
-                found[name] = f"route {row['groupid']}/{row['prefix'] or ANY_NUMBER}"
+                found[name] = f"route {row['groupid']}/{row['prefix'] or EMPTY_PREFIX_PLACEHOLDER}"
         return found
 
 
@@ -308,19 +321,22 @@ class RouteStore(TableStore[Route]):
     """The table `dr_rules`. One of its rows can belong to several groups."""
 
     table_name = "dr_rules"
-    opensips_column = "sort_alg"
-    row_key = "ruleid"
+    opensips_only_column = "sort_alg"
+    primary_key_column = "ruleid"
 
-    def ids_of(self, row: Row) -> Iterable[str]:
+    def record_ids_of_row(self, row: Row) -> Iterable[str]:
         """Return GROUP/PREFIX for each of the row's groups."""
-        prefix = gateway_rows.parse_prefix_column(row, "prefix") or ANY_NUMBER
+        prefix = gateway_rows.parse_prefix_column(row, "prefix") or EMPTY_PREFIX_PLACEHOLDER
         _priority(row)  # raises for a row that `render` could not convert
         return {f"{group}/{prefix}" for group in _group_ids(row)}
 
-    def take_rows(self, record_id: str) -> list[Row]:
-        """Return a route's own rows, after removing its group from the rows that it shares."""
+    def pop_record_rows(self, record_id: str) -> list[Row]:
+        """Return the `dr_rules` rows that belong only to this route, to be overwritten or deleted.
+
+        A row that also serves other routing groups stays, with this route's group removed from it.
+        """
         group, own_rows = int(record_id.partition("/")[0]), []
-        for row in super().take_rows(record_id):
+        for row in super().pop_record_rows(record_id):
             if others := [each for each in _group_ids(row) if each != group]:
                 self._update([(row, {"groupid": ",".join(map(str, others))})])
             else:
@@ -351,7 +367,7 @@ class RouteStore(TableStore[Route]):
         return [
             {
                 "groupid": group,
-                "prefix": "" if prefix == ANY_NUMBER else prefix,
+                "prefix": "" if prefix == EMPTY_PREFIX_PLACEHOLDER else prefix,
                 "gwlist": self._gwlist(rule, (*entry.path, "rules", index, "gateways")),
                 "sort_alg": BY_WEIGHT if rule.order == "weight" else "N",
                 **rule.model_dump(include={"priority", "timerec", "attrs", "description"}),
@@ -382,18 +398,18 @@ def _priority(row: Row) -> int:
     return int(read_text_column(row, "priority") or 0)
 
 
-def _list_column(row: Row, name: str) -> list[str]:
+def _split_list_column(row: Row, name: str) -> list[str]:
     return [part.strip() for part in re.split("[,;]", read_text_column(row, name)) if part.strip()]
 
 
 def _group_ids(row: Row) -> list[int]:
-    return [int(each.removesuffix(".0")) for each in _list_column(row, "groupid")]
+    return [int(each.removesuffix(".0")) for each in _split_list_column(row, "groupid")]
 
 
 def _split_gwlist(row: Row) -> WeightedNames:
     """Return the names and weights in a row's `gwlist`. A malformed weight counts as 1."""
     found = []
-    for part in _list_column(row, "gwlist"):
+    for part in _split_list_column(row, "gwlist"):
         name, _, weight = map(str.strip, part.partition("="))
         found.append((name, int(weight) if weight.isdecimal() else 1))
     return found

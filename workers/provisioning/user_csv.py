@@ -16,7 +16,7 @@ from sqlalchemy import Connection, inspect, select
 from proxy.errors import SipherdError
 from proxy.registrar.domains import Domains, normalize_domain
 from proxy.storage import schema
-from workers.provisioning.models import HOST
+from workers.provisioning.models import HOST_REGEX
 from workers.provisioning.spreadsheet import Record, Sheet, write_csv
 from workers.settings.sections import Config
 from workers.storage import subscribers
@@ -32,12 +32,12 @@ from workers.storage.subscribers import (
 
 COLUMNS: Final = ("username", "domain", "password", *HASH_LENGTHS)
 NO_CREDENTIALS: Final = "none"  # in the column `ha1`: a user who cannot authenticate
-MAX_REPORTED: Final = 20  # errors or unserved domains
+MAX_REPORTED_PROBLEMS: Final = 20  # errors or unserved domains
 PROGRESS_INTERVAL_S: Final = 0.1
 
-_HOST: Final = re.compile(HOST)
-_HEX: Final = re.compile(r"[0-9a-fA-F]+")
-_CONTROL: Final = re.compile(r"[\x00-\x1f\x7f]")
+_HOST_PATTERN: Final = re.compile(HOST_REGEX)
+_HEX_PATTERN: Final = re.compile(r"[0-9a-fA-F]+")
+_CONTROL_CHAR_PATTERN: Final = re.compile(r"[\x00-\x1f\x7f]")
 _ROUNDED_NUMBER: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+")  # such as 4.93012E+11
 
 
@@ -69,15 +69,15 @@ class UserImport:
     def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
         self._config, self._progress = config, Progress()
         self._own_domains = subscribers.own_domains(config)
-        self._served = Domains(each.encode() for each in self._own_domains)
-        self._without_domain: set[str] = set()  # existing users whose row has an empty domain
-        self._remarks: dict[str, list[int]] = {}  # the lines that each warning applies to
-        self._lines: dict[tuple[str, str], int] = {}
+        self._served_domains = Domains(each.encode() for each in self._own_domains)
+        self._users_without_domain: set[str] = set()  # existing users whose row has an empty domain
+        self._lines_by_warning: dict[str, list[int]] = {}  # the lines that each warning applies to
+        self._line_by_user: dict[tuple[str, str], int] = {}
         self._users: dict[tuple[str, str], UserWrite] = {}
         self._sheet = Sheet(data, COLUMNS, encoding)
         if not {"password", *HASH_LENGTHS} & {*self._sheet.columns}:
             raise SipherdError("the header has no column password or ha1")
-        run_in_db_transaction(config.storage.sql_urls[0], self._read_context)
+        run_in_db_transaction(config.storage.sql_urls[0], self._read_database_context)
         try:
             self._parse_all()
         finally:
@@ -88,17 +88,19 @@ class UserImport:
         found = [*self._sheet.warnings]
         if not self._users:
             found.append("the file has a header but no users")
-        for remark, lines in self._remarks.items():
+        for remark, lines in self._lines_by_warning.items():
             others = f" and {len(lines) - 1:,} more" if lines[1:] else ""
             found.append(f"line {lines[0]}{others}: {remark}")
         counts = Counter(domain for _, domain in self._users if domain)
-        unserved = [each for each in counts if not self._served.is_local_host(each.encode())]
+        unserved = [
+            each for each in counts if not self._served_domains.is_local_host(each.encode())
+        ]
         found += [
             f"domain {each} is not served (users: {counts[each]:,}); "
             "add it to [node] domains or to the table domain"
-            for each in unserved[:MAX_REPORTED]
+            for each in unserved[:MAX_REPORTED_PROBLEMS]
         ]
-        if more := len(unserved[MAX_REPORTED:]):
+        if more := len(unserved[MAX_REPORTED_PROBLEMS:]):
             found.append(f"{more:,} more domains are not served")
         return found
 
@@ -119,19 +121,21 @@ class UserImport:
             run_in_db_transaction(url, work)
         except UserRejected as error:
             user = users[error.index]
-            raise SipherdError(f"line {self._lines[user.name, user.domain]}: {error}") from None
+            raise SipherdError(
+                f"line {self._line_by_user[user.name, user.domain]}: {error}"
+            ) from None
         finally:
             self._progress.clear()
         return dict(zip(self._users, outcomes, strict=True))
 
-    def _read_context(self, connection: Connection) -> list[str]:
-        """Read what the database contributes to the interpretation of the file."""
+    def _read_database_context(self, connection: Connection) -> list[str]:
+        """Read the served domains and the users without a domain, to interpret the CSV."""
         if inspect(connection).has_table(schema.domain.name):
             rows = [row_to_fields(row) for row in connection.execute(build_domains_query([]))]
-            self._served.load_rows(rows)
+            self._served_domains.load_rows(rows)
         user = schema.subscriber.c
         names = connection.scalars(select(user.username).where(user.domain == ""))
-        self._without_domain = set(names)
+        self._users_without_domain = set(names)
         return []
 
     def _parse_all(self) -> None:
@@ -142,8 +146,8 @@ class UserImport:
                 self._add(record)
             except SipherdError as error:
                 errors.append(f"line {record.line}: {error}")
-        if more := len(errors[MAX_REPORTED:]):
-            errors[MAX_REPORTED:] = [f"{more:,} more lines have errors"]
+        if more := len(errors[MAX_REPORTED_PROBLEMS:]):
+            errors[MAX_REPORTED_PROBLEMS:] = [f"{more:,} more lines have errors"]
         if errors:
             raise SipherdError("\n".join(errors))
 
@@ -163,28 +167,32 @@ class UserImport:
         for column in ("username", "password"):
             if not unicodedata.is_normalized("NFC", record.cells.get(column, "")):
                 remark = f"the {column} has combining accents, which phones may not send that way"
-                self._remark(remark, record)
+                self._add_warning(remark, record)
         if "<" in key[0]:
-            self._remark("the username contains <, which looks like markup", record)
+            self._add_warning("the username contains <, which looks like markup", record)
         user = self._parse_credentials(record, *key)
         if self._users.setdefault(key, user) != user:
-            raise SipherdError(f"line {self._lines[key]} has the same user with other credentials")
-        self._lines.setdefault(key, record.line)
+            raise SipherdError(
+                f"line {self._line_by_user[key]} has the same user with other credentials"
+            )
+        self._line_by_user.setdefault(key, record.line)
 
     def _parse_name(self, record: Record) -> tuple[str, str]:
         name, domain = record.cells["username"].strip(), record.cells.get("domain", "").strip()
         if not name:
             raise SipherdError("the username is empty")
-        if not domain and name in self._without_domain:
+        if not domain and name in self._users_without_domain:
             return name, ""
         local_part, at, own_domain = name.rpartition("@")
-        if at and (not domain or _normalized(own_domain) == _normalized(domain)):
+        if at and (
+            not domain or _normalize_domain_text(own_domain) == _normalize_domain_text(domain)
+        ):
             name, domain = local_part, own_domain
         if not domain:
             domain = self._own_domains[0]
             if "domain" in record.cells:
-                self._remark(f"the domain is empty, so {domain} is used", record)
-        if not _HOST.fullmatch(domain):
+                self._add_warning(f"the domain is empty, so {domain} is used", record)
+        if not _HOST_PATTERN.fullmatch(domain):
             raise SipherdError("the domain is not a host name such as example.com")
         if "@" in name:
             raise SipherdError("the username includes another domain than the column domain")
@@ -202,10 +210,10 @@ class UserImport:
         """Return the user with the row's password or, if it has none, with its hashes."""
         auth, password = self._config.auth, record.cells.get("password", "")
         if password.strip():
-            if _CONTROL.search(password):
+            if _CONTROL_CHAR_PATTERN.search(password):
                 raise SipherdError("the password contains a line break or control character")
             if password != password.strip():
-                self._remark("the password starts or ends with a space, which is kept", record)
+                self._add_warning("the password starts or ends with a space, which is kept", record)
             realm = auth.realm or domain or self._own_domains[0]
             return subscribers.with_password(name, domain, realm, password, auth.calculate_ha1)
         hashes = {
@@ -222,8 +230,8 @@ class UserImport:
                 raise SipherdError(f"{column} must have {HASH_LENGTHS[column]} hexadecimal digits")
         return UserWrite(name, domain, hashes)
 
-    def _remark(self, text: str, record: Record) -> None:
-        self._remarks.setdefault(text, []).append(record.line)
+    def _add_warning(self, text: str, record: Record) -> None:
+        self._lines_by_warning.setdefault(text, []).append(record.line)
 
 
 def export_users(url: str, config: Config) -> str:
@@ -233,7 +241,7 @@ def export_users(url: str, config: Config) -> str:
     def read(connection: Connection) -> list[str]:
         # Read in pages, because the database ends a transaction that is idle for some seconds.
         row_id, last_id = schema.subscriber.c.id, -1
-        page = SELECT_SUBSCRIBERS.order_by(row_id).limit(subscribers.BULK_ROWS)
+        page = SELECT_SUBSCRIBERS.order_by(row_id).limit(subscribers.ROWS_PER_STATEMENT)
         while rows := connection.execute(page.where(row_id > last_id)).mappings().all():
             users.extend(_exported_cells(row, config.auth.calculate_ha1) for row in rows)
             last_id = rows[-1]["id"]
@@ -259,12 +267,16 @@ def _exported_cells(row: Mapping[Any, Any], calculate_ha1: bool) -> dict[str, st
     credentials = hashes or {"ha1": NO_CREDENTIALS}
     if row.get("password") and (calculate_ha1 or not hashes):
         credentials = {"password": row["password"]}
-    return {"username": row["username"], "domain": _normalized(row["domain"]), **credentials}
+    return {
+        "username": row["username"],
+        "domain": _normalize_domain_text(row["domain"]),
+        **credentials,
+    }
 
 
 def _is_hash(column: str, value: str) -> bool:
-    return len(value) == HASH_LENGTHS[column] and _HEX.fullmatch(value) is not None
+    return len(value) == HASH_LENGTHS[column] and _HEX_PATTERN.fullmatch(value) is not None
 
 
-def _normalized(domain: str) -> str:
+def _normalize_domain_text(domain: str) -> str:
     return normalize_domain(domain.encode()).decode()

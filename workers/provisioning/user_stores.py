@@ -36,12 +36,12 @@ def _canonical_user(record_id: str, config: Config) -> str:
     return f"{name}@{domain}"
 
 
-def _split(record_id: str) -> tuple[str, str]:
+def _split_user_id(record_id: str) -> tuple[str, str]:
     name, _, domain = record_id.rpartition("@")
     return name, domain
 
 
-def _joined(name: str, domain: str) -> str:
+def _format_user_id(name: str, domain: str) -> str:
     return f"{name}@{normalize_domain(domain.encode()).decode()}"
 
 
@@ -56,7 +56,7 @@ def _read_page(
     """Read one page in the order of the table's unique index on `key`: name and domain."""
     name, domain = key
     if after:
-        last_name, last_domain = _split(after) if "@" in after else (after, "")
+        last_name, last_domain = _split_user_id(after) if "@" in after else (after, "")
         query = query.where(name >= last_name, or_(name > last_name, domain > last_domain))
     rows = store.connection.execute(query.order_by(*key).limit(limit + 1)).mappings().all()
     cursor = None
@@ -73,7 +73,7 @@ class UserStore(Store[User]):
 
     def get(self, record_id: str) -> Document | None:
         """Return a user without its credentials."""
-        row = subscribers.find_user(self.connection, *_split(record_id))
+        row = subscribers.find_user(self.connection, *_split_user_id(record_id))
         return None if row is None else self._render(row)
 
     def page(self, after: str, limit: int) -> Page:
@@ -83,7 +83,7 @@ class UserStore(Store[User]):
 
     def put(self, entries: Sequence[Entry[User]]) -> int:
         """Add users or change their credentials."""
-        users = [self._user_write(entry) for entry in entries]
+        users = [self._build_user_write(entry) for entry in entries]
         try:
             outcomes = subscribers.write_users(
                 self.connection, users, self.config.auth.calculate_ha1
@@ -96,7 +96,7 @@ class UserStore(Store[User]):
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete a user with its aliases."""
-        user = _split(record_id)
+        user = _split_user_id(record_id)
         aliases = subscribers.delete_user(self.connection, *user)
         # Also if the row is gone, because the request may repeat one that failed after its commit.
         self.changes.names.add(user)
@@ -106,8 +106,8 @@ class UserStore(Store[User]):
         self.changes.names.update(aliases)
         return True
 
-    def _user_write(self, entry: Entry[User]) -> UserWrite:
-        name, domain = _split(entry.id)
+    def _build_user_write(self, entry: Entry[User]) -> UserWrite:
+        name, domain = _split_user_id(entry.id)
         body, auth = entry.body, self.config.auth
         if body.password and body.ha1:
             raise invalid((*entry.path, "ha1"), "give either password or ha1, not both")
@@ -121,12 +121,12 @@ class UserStore(Store[User]):
             raise invalid((*entry.path, "password"), str(error)) from None
 
     def _render(self, row: Row) -> Document:
-        record_id = _joined(row["username"], row["domain"])
+        record_id = _format_user_id(row["username"], row["domain"])
         is_plaintext = self.config.auth.calculate_ha1
         return {
             "id": record_id,
             "username": row["username"],
-            "domain": _split(record_id)[1],
+            "domain": _split_user_id(record_id)[1],
             "algorithms": [
                 algorithm
                 for column, algorithm in ALGORITHMS.items()
@@ -143,7 +143,7 @@ class AliasStore(Store[Alias]):
 
     def get(self, record_id: str) -> Document | None:
         """Return an alias."""
-        name, _ = _split(record_id)
+        name, _ = _split_user_id(record_id)
         rows = [row for row in self._matching_rows(record_id) if row["alias_username"] == name]
         return self._render(rows[0]) if rows else None
 
@@ -158,7 +158,7 @@ class AliasStore(Store[Alias]):
 
     def delete(self, record_id: str, path: FieldPath) -> bool:
         """Delete an alias."""
-        self.changes.names.add(_split(record_id))
+        self.changes.names.add(_split_user_id(record_id))
         if self.get(record_id) is None:
             return False
         ids = [row["id"] for row in self._matching_rows(record_id)]
@@ -168,12 +168,12 @@ class AliasStore(Store[Alias]):
     def _put_one(self, entry: Entry[Alias]) -> bool:
         """Write one alias and return True if it is new."""
         try:
-            username, domain = _split(_canonical_user(entry.body.user, self.config))
+            username, domain = _split_user_id(_canonical_user(entry.body.user, self.config))
         except ValueError as error:
             raise invalid((*entry.path, "user"), str(error)) from None
         if subscribers.find_user(self.connection, username, domain) is None:
             raise conflict((*entry.path, "user"), f"user {username}@{domain} does not exist")
-        alias_username, alias_domain = _split(entry.id)
+        alias_username, alias_domain = _split_user_id(entry.id)
         rows = self._matching_rows(entry.id)
         if others := [row for row in rows if row["alias_username"] != alias_username]:
             reason = f"the database cannot distinguish it from {self._render(others[0])['id']}"
@@ -190,7 +190,7 @@ class AliasStore(Store[Alias]):
 
     def _matching_rows(self, record_id: str) -> Sequence[Row]:
         """Return the rows for an alias. MySQL also returns one that differs in letter case."""
-        name, domain = _split(record_id)
+        name, domain = _split_user_id(record_id)
         match = and_(
             _alias.alias_username == name, domain_sql_condition(_alias.alias_domain, domain)
         )
@@ -199,6 +199,6 @@ class AliasStore(Store[Alias]):
     @staticmethod
     def _render(row: Row) -> Document:
         return {
-            "id": _joined(row["alias_username"], row["alias_domain"]),
-            "user": _joined(row["username"], row["domain"]),
+            "id": _format_user_id(row["alias_username"], row["alias_domain"]),
+            "user": _format_user_id(row["username"], row["domain"]),
         }

@@ -39,20 +39,20 @@ class SourceBanManager:
         wrong_passwords: int = 0,
     ) -> None:
         self._sources = sources
-        self._trusted = trusted
-        self._seconds = seconds
+        self._trusted_networks = trusted
+        self._ban_duration_s = seconds
         self._counters = counters
         self._log = log
-        self._shared = shared
-        self._wrong_passwords = wrong_passwords
+        self._cluster_ban_table = shared
+        self._max_wrong_passwords = wrong_passwords
 
     def on_rate_exceeded(self, source: int, now_ms: int) -> None:
         """Ban a source that exceeded the datagram rate limit, unless it is trusted."""
-        if source in self._trusted:
+        if source in self._trusted_networks:
             return
         passed_s = max(now_ms % self._sources.unit, 1) / 1_000
         rate = round((self._sources.density + 1) / passed_s)
-        self._ban(source, self._seconds, now_ms, rate=rate)
+        self._ban(source, self._ban_duration_s, now_ms, rate=rate)
 
     def ban(self, address: str, seconds: float, reason: str = "policy") -> bool:
         """Ban an address on all nodes. Return False if it is trusted or the ban was not added."""
@@ -61,9 +61,9 @@ class SourceBanManager:
             raise ValueError(
                 f"ban duration must be positive and at most {MAX_BAN_S} seconds, not {seconds}"
             )
-        if source in self._trusted:
+        if source in self._trusted_networks:
             return False
-        now_ms, shared, name = monotonic_ms(), self._shared, format_source_key(source)
+        now_ms, shared, name = monotonic_ms(), self._cluster_ban_table, format_source_key(source)
         if shared is not None:
             is_known = shared.get(name) is not None
             shared.set(name, reason, seconds)
@@ -73,7 +73,9 @@ class SourceBanManager:
 
     def unban(self, source: int) -> bool:
         """Remove the ban on a source. Return False if the source was not banned."""
-        is_shared = self._shared is not None and self._shared.remove(format_source_key(source))
+        is_shared = self._cluster_ban_table is not None and self._cluster_ban_table.remove(
+            format_source_key(source)
+        )
         return self._sources.lift_ban(source, monotonic_ms()) or is_shared
 
     def count_wrong_password(self, address: str) -> None:
@@ -81,15 +83,15 @@ class SourceBanManager:
 
         The failures are counted per minute. Both the count and the ban apply to the whole cluster.
         """
-        if not self._wrong_passwords or self._shared is None:
+        if not self._max_wrong_passwords or self._cluster_ban_table is None:
             return
         source = parse_source_key(address)
-        if source in self._trusted:
+        if source in self._trusted_networks:
             return
         name = f"{WRONG_PASSWORD_PREFIX} {format_source_key(source)}"
-        if self._shared.increment(name) >= self._wrong_passwords:
-            self._shared.remove(name)
-            self.ban(address, self._seconds, "wrong passwords")
+        if self._cluster_ban_table.increment(name) >= self._max_wrong_passwords:
+            self._cluster_ban_table.remove(name)
+            self.ban(address, self._ban_duration_s, "wrong passwords")
 
     def _ban(self, source: int, seconds: float, now_ms: int, **why: object) -> bool:
         name = format_source_key(source).encode()

@@ -54,7 +54,7 @@ class ChildProcessContext:
     __slots__ = (
         "_beat",
         "_heartbeat_disabled",
-        "_ready",
+        "_report_ready",
         "_revision_follower",
         "clusterer_mailbox",
         "config",
@@ -119,7 +119,7 @@ class ChildProcessContext:
     def __init__(self, ready: Callable[[], object], **values: object) -> None:
         for name, value in values.items():
             setattr(self, name, value)
-        self._ready: Callable[[], object] | None = ready
+        self._report_ready: Callable[[], object] | None = ready
         self._beat = self.tables.slots.record_heartbeat
         self.readers = ChangeRingReaders(self.tables.changes, getattr(self, "reader_eventfds", []))
         self._revision_follower = ConfigReloadFollower(self.revision_board, self.slot)
@@ -143,9 +143,9 @@ class ChildProcessContext:
         if self._heartbeat_disabled:
             return
         self.heartbeat_only()
-        if self._ready is not None:
-            self._ready()
-            self._ready = None
+        if self._report_ready is not None:
+            self._report_ready()
+            self._report_ready = None
         self._revision_follower.poll(self)
 
     def heartbeat_only(self) -> None:
@@ -168,7 +168,7 @@ class ChildProcessContext:
     @property
     def is_ready(self) -> bool:
         """True once the process has sent its first heartbeat."""
-        return self._ready is None
+        return self._report_ready is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -250,59 +250,66 @@ class ConfigReloadFollower:
     """
 
     def __init__(self, board: ConfigRevisionBoard, row: int) -> None:
-        self._board = board
-        self._row = row
-        self._seen = board.last_decided_revision
-        self._is_open = False  # the offered revision is neither applied nor withdrawn yet
-        self._candidate: ChildProcessContext | None = None
+        self._revision_board = board
+        self._process_row = row
+        self._offered_revision = board.last_decided_revision
+        self._is_offer_pending = False  # the offered revision is neither applied nor withdrawn yet
+        self._candidate_context: ChildProcessContext | None = None
         self._commit: Commit | None = None
         board.set_active_revision(row, board.committed_revision_number)
 
     def poll(self, child: ChildProcessContext) -> None:
         """Prepare for a newly offered configuration revision, and apply it once it is committed."""
-        board = self._board
-        if board.offered_revision_number != self._seen:
+        board = self._revision_board
+        if board.offered_revision_number != self._offered_revision:
             # committed since the last poll
-            if self._commit is not None and board.committed_revision_number == self._seen:
+            if (
+                self._commit is not None
+                and board.committed_revision_number == self._offered_revision
+            ):
                 self._apply(child, self._commit)
-            self._seen, self._is_open = board.offered_revision_number, True
-            self._candidate = self._commit = None
-        if not self._is_open:
+            self._offered_revision, self._is_offer_pending = board.offered_revision_number, True
+            self._candidate_context = self._commit = None
+        if not self._is_offer_pending:
             return
-        is_settled = board.last_decided_revision == self._seen
-        self._is_open = not is_settled or board.committed_revision_number == self._seen
-        if self._is_open and self._commit is None:
+        is_settled = board.last_decided_revision == self._offered_revision
+        self._is_offer_pending = (
+            not is_settled or board.committed_revision_number == self._offered_revision
+        )
+        if self._is_offer_pending and self._commit is None:
             self._prepare(child)
-        if self._is_open and is_settled and self._commit is not None:
+        if self._is_offer_pending and is_settled and self._commit is not None:
             self._apply(child, self._commit)
-        if not self._is_open:
-            self._candidate = self._commit = None
+        if not self._is_offer_pending:
+            self._candidate_context = self._commit = None
 
     def _prepare(self, child: ChildProcessContext) -> None:
         try:
-            if self._candidate is None:
-                revision = self._board.load_revision()
-                self._candidate = copy.copy(child)
-                self._candidate.config, self._candidate.policy_bytecode = (
+            if self._candidate_context is None:
+                revision = self._revision_board.load_revision()
+                self._candidate_context = copy.copy(child)
+                self._candidate_context.config, self._candidate_context.policy_bytecode = (
                     revision.config,
                     revision.policy_bytecode,
                 )
-            self._commit = child.prepare(self._candidate)
+            self._commit = child.prepare(self._candidate_context)
         except Exception as error:  # noqa: BLE001 - after any error, the old revision stays in use
             child.log.error("cannot apply configuration", error=repr(error))
-            self._is_open = False
-        if self._commit is not None or not self._is_open:
-            self._board.cast_vote(self._row, self._seen, self._is_open)
+            self._is_offer_pending = False
+        if self._commit is not None or not self._is_offer_pending:
+            self._revision_board.cast_vote(
+                self._process_row, self._offered_revision, self._is_offer_pending
+            )
 
     def _apply(self, child: ChildProcessContext, commit: Commit) -> None:
-        assert self._candidate is not None
+        assert self._candidate_context is not None
         child.config, child.policy_bytecode = (
-            self._candidate.config,
-            self._candidate.policy_bytecode,
+            self._candidate_context.config,
+            self._candidate_context.policy_bytecode,
         )
         commit()
-        self._is_open = False
-        self._board.set_active_revision(self._row, self._seen)
+        self._is_offer_pending = False
+        self._revision_board.set_active_revision(self._process_row, self._offered_revision)
 
 
 def _nothing_to_prepare(child: ChildProcessContext) -> Commit:

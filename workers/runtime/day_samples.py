@@ -7,7 +7,7 @@ from typing import Final
 
 import orjson
 
-STEP_S: Final = 300
+SAMPLE_INTERVAL_S: Final = 300
 DAY_S: Final = 24 * 3_600
 Sample = list[int]  # start time (s); calls and registered phones at the end; failures during it
 

@@ -24,7 +24,7 @@ from workers.settings.cluster_rules import gateway_quota_cluster_id
 from workers.settings.storage import DialogSettings
 from workers.tables.dialogs import dialog_intervals
 
-SETUP_MARGIN_S: Final = 120  # added to Timer C: the wait after a CANCEL, plus a margin
+TIMER_C_MARGIN_S: Final = 120  # added to Timer C: the wait after a CANCEL, plus a margin
 
 
 def create_dialog_tracker(child: ChildProcessContext, clock: HybridClock) -> DialogTracker | None:
@@ -69,7 +69,7 @@ def build_dialog_rules(
         default_timeout=settings.default_timeout,
         intervals=dialog_intervals(settings),
         refuse_late=settings.late_requests == "refuse",
-        setup_seconds=timer_c + SETUP_MARGIN_S,
+        setup_seconds=timer_c + TIMER_C_MARGIN_S,
         replicated=replicated,
         anycast=anycast,
         tag=settings.sharing_tag.encode(),
@@ -92,7 +92,7 @@ class DialogStateLogger:
             self._on_state_changed if self._log.is_level_enabled("debug") else None
         )
 
-    def _on_state_changed(self, key: bytes, before: int, payload: bytes) -> None:
+    def _on_state_changed(self, key: bytes, old_state: int, payload: bytes) -> None:
         """Log a dialog state change at debug level."""
         record = decode(key, payload)
         self._log.debug(
@@ -102,7 +102,7 @@ class DialogStateLogger:
             callid=record.call_id,
             from_tag=record.caller.tag,
             to_tag=record.callees[-1].tag if record.callees else b"",
-            old_state=before,
+            old_state=old_state,
             new_state=record.state,
         )
 
@@ -112,9 +112,9 @@ def enable_dialog_tracking(child: ChildProcessContext, worker: WorkerContext) ->
     tracker = create_dialog_tracker(child, worker.clock)
     set_dialog_tracker(worker, tracker)
     if tracker is not None:
-        joints = enable_bridging(worker, tracker)
-        own_requests = joints.sender
-        worker.internal_messages[int(InternalMessage.CHECK_BRIDGED_LEG)] = joints.on_worker_message
+        bridges = enable_bridging(worker, tracker)
+        own_requests = bridges.sender
+        worker.internal_messages[int(InternalMessage.CHECK_BRIDGED_LEG)] = bridges.on_worker_message
         worker.internal_messages[int(InternalMessage.DIALOG)] = own_requests.run_due_actions
         worker.internal_messages[int(InternalMessage.PING_DIALOG)] = own_requests.probe_dialog
         worker.internal_messages[int(InternalMessage.PICKUP)] = partial(add_pickup_branch, worker)

@@ -31,11 +31,16 @@ if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
     from proxy.features.gateways.failover import Gateways
 
-DISPATCHER: Final = "dispatcher"  # table whose priority only sets the failover order
-ROUTING: Final = "dr_gateways"  # table whose gateways are selected by routing rules
-SINGLE_SET_TABLES: Final = {ROUTING, "registrant"}  # tables that form a single gateway set
+DISPATCHER_TABLE: Final = "dispatcher"  # table whose priority only sets the failover order
+DR_GATEWAYS_TABLE: Final = "dr_gateways"  # table whose gateways are selected by routing rules
+SINGLE_SET_TABLES: Final = {
+    DR_GATEWAYS_TABLE,
+    "registrant",
+}  # tables that form a single gateway set
 # Fields that have the same name in `GatewaySettings` and `GatewayEntry`.
-COMMON_FIELDS: Final = settings.GatewaySettings.model_fields.keys() & {*GatewayEntry._fields}
+SHARED_GATEWAY_FIELDS: Final = settings.GatewaySettings.model_fields.keys() & {
+    *GatewayEntry._fields
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +58,7 @@ class GatewaySetDefinition:
     members: list[GatewayEntry] = field(default_factory=list)
 
 
-Groups = dict[str, GatewaySetDefinition]
+GatewaySetsByName = dict[str, GatewaySetDefinition]
 
 
 def gateway_snapshot_path(folder: Path, generation: int) -> Path:
@@ -69,61 +74,64 @@ class GatewayDefinitionSource:
     """
 
     def __init__(self, folder: Path, table: GatewayTable) -> None:
-        self._folder = folder
+        self._runtime_dir = folder
         self._table = table
-        self._sets: Mapping[str, settings.GatewaySetSettings] | None = None
-        self._generation = 0
+        self._configured_sets: Mapping[str, settings.GatewaySetSettings] | None = None
+        self._snapshot_generation = 0
         self.snapshot: RouteTable | None = None
         self.table_data: dict[str, Any] = {}
-        self.groups: Groups = {}
+        self.groups: GatewaySetsByName = {}
 
     def reload_if_changed(self, sets: Mapping[str, settings.GatewaySetSettings]) -> bool:
         """Reload `groups` if the configuration or the snapshot changed; return True if so."""
         generation = self._table.snapshot_generation
-        if _has_same_gateways(sets, self._sets):
-            self._sets = sets
-        if sets is self._sets and generation == self._generation:
+        if _has_same_gateways(sets, self._configured_sets):
+            self._configured_sets = sets
+        if sets is self._configured_sets and generation == self._snapshot_generation:
             return False
-        if generation != self._generation:
+        if generation != self._snapshot_generation:
             try:
-                path = gateway_snapshot_path(self._folder, generation)
+                path = gateway_snapshot_path(self._runtime_dir, generation)
                 self.snapshot = RouteTable(Arena.open_shared(str(path)))
             except ShmError:  # the writer is restarting, or has already written the next snapshot
-                if sets is self._sets:
+                if sets is self._configured_sets:
                     return False
             else:
-                self._generation = generation
+                self._snapshot_generation = generation
                 self.table_data = orjson.loads(self.snapshot.accompanying_text)
-        self._sets = sets
+        self._configured_sets = sets
         self.groups = build_gateway_set_definitions(sets, self.table_data)
         return True
 
     @property
     def carriers(self) -> list[GatewayEntry]:
         """The carriers in dr_carriers, each with its name and enabled flag."""
-        read = self.table_data.get("carriers", {})
-        return [build_carrier_entry(name, Carrier(*each).enabled) for name, each in read.items()]
+        table_data = self.table_data.get("carriers", {})
+        return [
+            build_carrier_entry(name, Carrier(*each).enabled) for name, each in table_data.items()
+        ]
 
 
 def _has_same_gateways(
     sets: Mapping[str, settings.GatewaySetSettings],
-    others: Mapping[str, settings.GatewaySetSettings] | None,
+    previous_sets: Mapping[str, settings.GatewaySetSettings] | None,
 ) -> bool:
     """Return True if two configurations have the same gateways in the same order."""
-    return sets is others or (
-        sets == others and all([*each.members] == [*others[n].members] for n, each in sets.items())
+    return sets is previous_sets or (
+        sets == previous_sets
+        and all([*each.members] == [*previous_sets[n].members] for n, each in sets.items())
     )
 
 
 def build_gateway_set_definitions(
-    sets: Mapping[str, settings.GatewaySetSettings], read: Mapping[str, Any]
-) -> Groups:
+    sets: Mapping[str, settings.GatewaySetSettings], table_data: Mapping[str, Any]
+) -> GatewaySetsByName:
     """Build the gateway sets from the configuration and the rows read from database tables.
 
     Account settings given for a gateway in any section apply to that gateway in all sets.
     """
-    groups: Groups = {}
-    later = read.get("later", {})
+    groups: GatewaySetsByName = {}
+    later = table_data.get("later", {})
     has_tables = any(each.table for each in sets.values())
     described = [each for group in sets.values() if has_tables for each in group.members.items()]
     accounts = {
@@ -136,8 +144,8 @@ def build_gateway_set_definitions(
             members = [build_gateway_entry(name, member) for name, member in each.members.items()]
             groups[title] = GatewaySetDefinition(*options, members=members)
             continue
-        numbered = read.get("groups", {}).get(title, {})
-        if read and each.table in SINGLE_SET_TABLES:
+        numbered = table_data.get("groups", {}).get(title, {})
+        if table_data and each.table in SINGLE_SET_TABLES:
             numbered = numbered or {0: []}  # an empty table still yields a set
         for number, rows in numbered.items():
             name = title if each.table in SINGLE_SET_TABLES else f"{title}:{number}"
@@ -145,7 +153,7 @@ def build_gateway_set_definitions(
                 entry._replace(**{**later.get(entry.name, {}), **accounts.get(entry.name, {})})
                 for entry in (GatewayEntry(*row) for row in rows)
             ]
-            if each.table == DISPATCHER:
+            if each.table == DISPATCHER_TABLE:
                 members.sort(key=lambda entry: entry.priority)
             groups[name] = GatewaySetDefinition(*options, each.table, int(number), members)
     return groups
@@ -157,9 +165,9 @@ def gateway_account_fields(entry: GatewayEntry) -> dict[str, Any]:
     They include the credentials, the outbound registration and `our_name`. They apply in every
     gateway set that contains the gateway.
     """
-    said = {*REGISTRATION_FIELDS} - {"uri", "socket"} if entry.username else ()
+    account_fields = {*REGISTRATION_FIELDS} - {"uri", "socket"} if entry.username else ()
     named = [each for each in ("our_name", "user", "sources") if getattr(entry, each)]
-    return {each: getattr(entry, each) for each in (*said, *named)}
+    return {each: getattr(entry, each) for each in (*account_fields, *named)}
 
 
 def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayEntry:
@@ -167,7 +175,7 @@ def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayE
     user, uri = member.username, parse_uri(member.uri.encode())
     at_gateway = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
     aor = member.aor or (f"sip:{user}" if "@" in user else at_gateway)
-    entry = GatewayEntry(name, **{each: getattr(member, each) for each in COMMON_FIELDS})
+    entry = GatewayEntry(name, **{each: getattr(member, each) for each in SHARED_GATEWAY_FIELDS})
     return entry._replace(
         socket="" if member.listener is None else str(member.listener),
         register=member.register_seconds,
@@ -186,9 +194,9 @@ def _contact_by_name(aor: str, our_name: str, gateway: Uri) -> str:
     """
     if not our_name:
         return ""
-    way = "tls" if gateway.scheme == b"sips" else gateway.transport.decode()
+    transport = "tls" if gateway.scheme == b"sips" else gateway.transport.decode()
     user = aor.partition(":")[2].rpartition("@")[0]
-    return "sip:" + f"{user}@" * bool(user) + our_name + f";transport={way}" * bool(way)
+    return "sip:" + f"{user}@" * bool(user) + our_name + f";transport={transport}" * bool(transport)
 
 
 def _aor_domain_uri(aor: str) -> str:
@@ -197,7 +205,7 @@ def _aor_domain_uri(aor: str) -> str:
     return f"{scheme}:{rest.rpartition('@')[2].partition(';')[0]}"
 
 
-def unique_gateway_entries(groups: Groups) -> Iterator[GatewayEntry]:
+def unique_gateway_entries(groups: GatewaySetsByName) -> Iterator[GatewayEntry]:
     """Yield each gateway of all sets once."""
     seen = set()
     for group in groups.values():
@@ -234,9 +242,9 @@ def build_gateways(
                     continue
                 found = made[entry, group.keep_uri] = Gateway(entry, row, group.keep_uri)
             members.append(found)
-        by_turns = group.database_table == DISPATCHER
+        by_turns = group.database_table == DISPATCHER_TABLE
         sets[title] = GatewaySet(members, ORDERS[group.selection_order], by_turns)
-        if group.database_table == ROUTING and source.snapshot is not None:
+        if group.database_table == DR_GATEWAYS_TABLE and source.snapshot is not None:
             router = build_dynamic_router(source.snapshot, source.table_data, members, table)
     gateways = Gateways(sets, table, uniform, router)
     for name in (
@@ -248,10 +256,13 @@ def build_gateways(
 
 
 def build_dynamic_router(
-    book: RouteTable, read: Mapping[str, Any], members: list[Gateway], table: GatewayTable
+    route_table: RouteTable,
+    table_data: Mapping[str, Any],
+    members: list[Gateway],
+    table: GatewayTable,
 ) -> DynamicRouter:
     """Build the router that applies the dr_rules rules to the dr_gateways gateways."""
-    carriers = {name: Carrier(*each) for name, each in read["carriers"].items()}
+    carriers = {name: Carrier(*each) for name, each in table_data["carriers"].items()}
     now, rows = int(time.time()), {}
     for name in carriers:
         with suppress(TableFull):
@@ -261,7 +272,9 @@ def build_dynamic_router(
         return not table.is_disabled(rows[name]) if name in rows else carriers[name].enabled
 
     gateways = {each.name: each for each in members}
-    return DynamicRouter(book, gateways, carriers, read["users"], decode_routing_rules, is_enabled)
+    return DynamicRouter(
+        route_table, gateways, carriers, table_data["users"], decode_routing_rules, is_enabled
+    )
 
 
 def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
@@ -277,7 +290,7 @@ def decode_routing_rules(value: bytes) -> list[DynamicRoutingRule]:
     return [DynamicRoutingRule(*each) for each in orjson.loads(value)]
 
 
-def register_advertised_hostnames(worker: WorkerContext, groups: Groups) -> None:
+def register_advertised_hostnames(worker: WorkerContext, groups: GatewaySetsByName) -> None:
     """Make a worker treat the host names that this server advertises to gateways as local.
 
     The names come from the gateways' `our_name` setting.
@@ -288,21 +301,23 @@ def register_advertised_hostnames(worker: WorkerContext, groups: Groups) -> None
 
 
 def sync_gateway_disabled_flags(
-    source: GatewayDefinitionSource, table: GatewayTable, known: GatewayStateStore | None
+    source: GatewayDefinitionSource, table: GatewayTable, state_store: GatewayStateStore | None
 ) -> None:
     """Update the disabled flag of every gateway and carrier in the shared table."""
     for entry in (*unique_gateway_entries(source.groups), *source.carriers):
         row = table.find_row(entry.name.encode())
         if row >= 0:
-            table.write_u32(row, DISABLED, not is_gateway_enabled(entry, known))
+            table.write_u32(row, DISABLED, not is_gateway_enabled(entry, state_store))
 
 
-def is_gateway_enabled(entry: GatewayEntry, known: GatewayStateStore | None) -> bool:
+def is_gateway_enabled(entry: GatewayEntry, state_store: GatewayStateStore | None) -> bool:
     """Return True if a gateway is enabled, by its definition or by an operator command.
 
     A command's override lasts until the `enabled` value in the definition changes.
     """
-    found = None if known is None else known.get(ADMIN_STATE_RECORD, entry.name.encode())
+    found = (
+        None if state_store is None else state_store.get(ADMIN_STATE_RECORD, entry.name.encode())
+    )
     if found is None or len(found.payload) != 2 or found.payload[1] != entry.enabled:
         return entry.enabled
     return found.payload[0] != 0
@@ -310,19 +325,20 @@ def is_gateway_enabled(entry: GatewayEntry, known: GatewayStateStore | None) -> 
 
 def find_superseded_overrides(
     source: GatewayDefinitionSource,
-    known: GatewayStateStore,
-    before: set[GatewayStateRecord],
+    state_store: GatewayStateStore,
+    previous: set[GatewayStateRecord],
     now_ms: int,
 ) -> set[GatewayStateRecord]:
-    """Find operator enable/disable commands that a later change of the gateway has overruled.
+    """Return the operator's enable/disable overrides that a later change of a gateway has
+    superseded.
 
-    Return their stored records. `before` is the previous result: a record in it is deleted once the
-    gateway's definition changes back, so that the old command does not take effect again. It is not
-    deleted earlier because other nodes may still have the old definition.
+    `previous` is the result of the last call. An override in it is deleted once the gateway's
+    definition changes back, so that it does not take effect again. It is not deleted earlier
+    because other nodes may still have the old definition.
     """
     commands = {
         each.subject[-1]: each
-        for each in known.records_of_kind(ADMIN_STATE_RECORD)
+        for each in state_store.records_of_kind(ADMIN_STATE_RECORD)
         if len(each.payload) == 2
     }
     found = set()
@@ -330,18 +346,18 @@ def find_superseded_overrides(
         command = commands.get(entry.name.encode())
         if command is not None and command.payload[1] != entry.enabled:
             found.add(command)
-        elif command in before:
-            known.remove_state(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
+        elif command in previous:
+            state_store.remove_state(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
     return found
 
 
 def set_enabled_override(
-    entry: GatewayEntry, enabled: bool, known: GatewayStateStore, now_ms: int
+    entry: GatewayEntry, enabled: bool, state_store: GatewayStateStore, now_ms: int
 ) -> None:
     """Store an operator's enable/disable override for a gateway, cluster-wide."""
     if enabled == entry.enabled:
-        known.remove_state(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
+        state_store.remove_state(ADMIN_STATE_RECORD, entry.name.encode(), now_ms)
     else:
-        known.write_state(
+        state_store.write_state(
             ADMIN_STATE_RECORD, entry.name.encode(), bytes((enabled, entry.enabled)), now_ms
         )

@@ -78,38 +78,40 @@ def send_internal_message(
     return mailbox.put(message.to_bytes(1, "little") + data)
 
 
-def get_worker_inbox(child: ChildProcessContext, place: int) -> Inbox:
-    """Return the shared-memory inbox of the worker with index `place`.
+def get_worker_inbox(child: ChildProcessContext, worker_index: int) -> Inbox:
+    """Return the shared-memory inbox of the worker with index `worker_index`.
 
     If that worker was started after this process, the inbox file is mapped on first use.
     """
     inboxes = child.tables.inboxes
-    inbox = inboxes[place]
+    inbox = inboxes[worker_index]
     if inbox is None:
         folder = child.config.node.runtime_dir
-        inbox = inboxes[place] = Inbox.open_shared(str(folder / inbox_file_name(place)))
+        inbox = inboxes[worker_index] = Inbox.open_shared(
+            str(folder / inbox_file_name(worker_index))
+        )
     return inbox
 
 
-def get_draining_calls(child: ChildProcessContext, place: int) -> DrainingCalls:
+def get_draining_calls(child: ChildProcessContext, worker_index: int) -> DrainingCalls:
     """Return the set of calls that a draining worker still owns, mapping it on first use."""
-    kept = child.tables.kept[place]
-    if kept is None:
-        path = child.config.node.runtime_dir / draining_calls_file_name(place)
-        kept = child.tables.kept[place] = DrainingCalls.open_shared(str(path))
-    return kept
+    calls = child.tables.kept[worker_index]
+    if calls is None:
+        path = child.config.node.runtime_dir / draining_calls_file_name(worker_index)
+        calls = child.tables.kept[worker_index] = DrainingCalls.open_shared(str(path))
+    return calls
 
 
-def find_call_owner(child: ChildProcessContext, call: int) -> int:
+def find_call_owner(child: ChildProcessContext, call_id_hash: int) -> int:
     """Return the index of the worker that handles the call with this Call-ID hash.
 
     If a draining worker still owns the call, that worker takes precedence.
     """
     tables = child.tables
     for place in tables.places.draining_slots():
-        if get_draining_calls(child, place).contains_call(call):
+        if get_draining_calls(child, place).contains_call(call_id_hash):
             return place
-    return tables.shards.owning_worker(call)
+    return tables.shards.owning_worker(call_id_hash)
 
 
 def send_to_call_owner(

@@ -13,28 +13,28 @@ from typing import Final
 from proxy.shm.worker_table import MAX_WORKER_SLOTS
 
 FIRST_WORKER_ROW: Final = 16  # row of worker 0; earlier rows belong to the other processes
-ROWS: Final = FIRST_WORKER_ROW + MAX_WORKER_SLOTS  # processes of one node
+MAX_PROCESS_ROWS: Final = FIRST_WORKER_ROW + MAX_WORKER_SLOTS  # processes of one node
 LEVELS: Final = {"error": -1, "warning": 1, "notice": 2, "info": 3, "debug": 4}  # OpenSIPS' numbers
-_SHIFT: Final = 8  # levels are stored as unsigned bytes
+_LEVEL_BYTE_OFFSET: Final = 8  # levels are stored as unsigned bytes
 
 
 class SharedLogLevels:
     """The log level of every process."""
 
     def __init__(self, level: str = "info", fd: int | None = None) -> None:
-        self.fd = create_memfd(ROWS) if fd is None else os.dup(fd)
-        self.levels = memoryview(mmap.mmap(self.fd, ROWS))
+        self.fd = create_memfd(MAX_PROCESS_ROWS) if fd is None else os.dup(fd)
+        self.levels = memoryview(mmap.mmap(self.fd, MAX_PROCESS_ROWS))
         if fd is None:
             self.set_level(LEVELS[level])
 
     def set_level(self, level: int, row: int | None = None) -> None:
         """Set the log level of process `row`, or of all processes if `row` is None."""
-        for each in range(ROWS) if row is None else (row,):
-            self.levels[each] = level + _SHIFT
+        for each in range(MAX_PROCESS_ROWS) if row is None else (row,):
+            self.levels[each] = level + _LEVEL_BYTE_OFFSET
 
     def get_level(self, row: int) -> int:
         """The log level of process `row`, as OpenSIPS numbers them."""
-        return self.levels[row] - _SHIFT
+        return self.levels[row] - _LEVEL_BYTE_OFFSET
 
 
 def create_memfd(size: int) -> int:
@@ -49,4 +49,4 @@ def log_level_threshold(level: str) -> int:
 
     A process logs the line if its log level byte in shared memory is at least this value.
     """
-    return LEVELS[level] + _SHIFT
+    return LEVELS[level] + _LEVEL_BYTE_OFFSET

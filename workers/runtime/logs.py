@@ -27,10 +27,10 @@ from proxy.shm.inbox import Inbox
 from workers.runtime.log_levels import SharedLogLevels, log_level_threshold
 from workers.system.terminal_json import terminal_safe_json
 
-LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this is one piece
-BURST: Final = 20  # lines per cause and period
-PERIOD_S: Final = 10.0
-CAUSES: Final = 1_024
+MAX_LINE_BYTES: Final = 4_096  # PIPE_BUF: a write of up to this is one piece
+MAX_LINES_PER_PERIOD: Final = 20  # lines per cause and period
+RATE_LIMIT_PERIOD_S: Final = 10.0
+MAX_RATE_LIMITED_EVENTS: Final = 1_024
 PIPE_BYTES: Final = 1 << 20
 BACKLOG_BYTES: Final = 1 << 20
 # Disk full or out of memory: probably temporary, and the lines from that period matter most.
@@ -40,28 +40,28 @@ Write = Callable[[bytes], bool]
 
 
 class LogRateLimiter:
-    """Log rate limiter: allows `BURST` lines per cause and period, and counts the rest."""
+    """Limits how many log lines each event may write per period, and counts the suppressed ones."""
 
     def __init__(self) -> None:
-        self._causes: dict[str, list[float]] = {}
+        self._counts_by_event: dict[str, list[float]] = {}
 
-    def admit_line(self, cause: str, now: float) -> int:
-        """Decide whether a log line for `cause` may be written now.
+    def admit_line(self, event: str, now: float) -> int:
+        """Decide whether a log line for `event` may be written now.
 
         Return -1 if the line must be suppressed. Otherwise return the number of earlier suppressed
         lines, which is reported with this line.
         """
-        entry = self._causes.get(cause)
+        entry = self._counts_by_event.get(event)
         if entry is None:
-            if len(self._causes) >= CAUSES:
-                self._causes.clear()
-            self._causes[cause] = [now, 1, 0]
+            if len(self._counts_by_event) >= MAX_RATE_LIMITED_EVENTS:
+                self._counts_by_event.clear()
+            self._counts_by_event[event] = [now, 1, 0]
             return 0
-        if now - entry[0] >= PERIOD_S:
+        if now - entry[0] >= RATE_LIMIT_PERIOD_S:
             suppressed = int(entry[2])
             entry[:] = [now, 1, 0]
             return suppressed
-        if entry[1] >= BURST:
+        if entry[1] >= MAX_LINES_PER_PERIOD:
             entry[2] += 1
             return -1
         entry[1] += 1
@@ -89,10 +89,10 @@ class Log:
         self.dropped = 0  # lines that found the pipe full
         self._levels = page.levels
         self._write = write
-        self._limit = LogRateLimiter()
+        self._rate_limiter = LogRateLimiter()
         self._pid = os.getpid()
-        self._events: Inbox | None = None
-        self._count_lost: Callable[[], object] = int
+        self._history_inbox: Inbox | None = None
+        self._count_lost_event: Callable[[], object] = int
 
     # -- event history ----------------------------------------------------------------------------
 
@@ -102,20 +102,22 @@ class Log:
         None disables the event history. `count_lost` is called for each event that cannot be
         queued.
         """
-        self._events, self._count_lost = events, count_lost
+        self._history_inbox, self._count_lost_event = events, count_lost
 
     @property
     def has_history(self) -> bool:
         """True if the event history is enabled; check this before building an event."""
-        return self._events is not None
+        return self._history_inbox is not None
 
     def add_to_history(self, event: HistoryEvent) -> None:
         """Queue an event for the history and for webhook delivery."""
-        if self._events is None:
+        if self._history_inbox is None:
             return
         message = (0, b"", 0, event.encode())
-        if not self._events.push(*message) and not self._events.push_with_long_timeout(*message):
-            self._count_lost()
+        if not self._history_inbox.push(
+            *message
+        ) and not self._history_inbox.push_with_long_timeout(*message):
+            self._count_lost_event()
 
     # -- lines ------------------------------------------------------------------------------------
 
@@ -159,7 +161,7 @@ class Log:
             self.dropped += 1
 
     def _write_line(self, level: str, event: str, fields: dict[str, object]) -> None:
-        suppressed = self._limit.admit_line(event, time.monotonic())
+        suppressed = self._rate_limiter.admit_line(event, time.monotonic())
         if suppressed < 0:
             return
         if suppressed:
@@ -173,20 +175,24 @@ class Log:
 
 
 def format_text_log_line(
-    when: datetime, level: str, who: str, event: str, fields: dict[str, object]
+    when: datetime, level: str, process_label: str, event: str, fields: dict[str, object]
 ) -> bytes:
     """Format a human-readable log line: time, level, process, event, key=value."""
-    words = [when.isoformat(timespec="milliseconds").replace("+00:00", "Z"), level, f"{who}:"]
+    words = [
+        when.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+        level,
+        f"{process_label}:",
+    ]
     words.append(_escape_unprintable(event))
-    words.extend(f"{key}={_quoted(_to_text(value))}" for key, value in fields.items())
+    words.extend(f"{key}={_quote_if_needed(_to_text(value))}" for key, value in fields.items())
     return _truncate_line(" ".join(words).encode("utf-8", "backslashreplace"))
 
 
 def format_json_log_line(
-    when: datetime, level: str, who: str, event: str, fields: dict[str, object]
+    when: datetime, level: str, process_label: str, event: str, fields: dict[str, object]
 ) -> bytes:
     """Format a log line as one JSON object."""
-    process, _, pid = who.rpartition("[")
+    process, _, pid = process_label.rpartition("[")
     head = {
         "time": when.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         "level": level,
@@ -195,20 +201,20 @@ def format_json_log_line(
         "event": _to_text(event),
     }
     # shorten the values, because truncated JSON is invalid
-    for show in (_json_value, _shortened, _elided):
+    for show in (_json_value, _truncate_value, _replace_with_ellipsis):
         more = {f"{key}_" if key in head else key: show(value) for key, value in fields.items()}
         text = terminal_safe_json(orjson.dumps(head | more))
-        if len(text) < LINE_BYTES:
+        if len(text) < MAX_LINE_BYTES:
             return text + b"\n"
-        head["event"] = _shortened(event)
+        head["event"] = _truncate_value(event)
     return terminal_safe_json(orjson.dumps(head)) + b"\n"
 
 
-def _shortened(value: object) -> object:
+def _truncate_value(value: object) -> object:
     return _to_text(value)[:256]
 
 
-def _elided(value: object) -> object:
+def _replace_with_ellipsis(value: object) -> object:
     return "..."
 
 
@@ -230,7 +236,7 @@ def _escape_unprintable(text: str) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
-def _quoted(text: str) -> str:
+def _quote_if_needed(text: str) -> str:
     plain = _escape_unprintable(text.replace("\\", "\\\\"))
     if plain and not any(c in ' "=' for c in plain):
         return plain
@@ -238,10 +244,10 @@ def _quoted(text: str) -> str:
 
 
 def _truncate_line(line: bytes) -> bytes:
-    if len(line) < LINE_BYTES:
+    if len(line) < MAX_LINE_BYTES:
         return line + b"\n"
     # Cut at a character boundary: journald does not display invalid UTF-8.
-    return line[: LINE_BYTES - 4].decode("utf-8", "ignore").encode() + b"...\n"
+    return line[: MAX_LINE_BYTES - 4].decode("utf-8", "ignore").encode() + b"...\n"
 
 
 class LogPipe:
@@ -322,22 +328,22 @@ class LogSink:
         """Write as much of the backlog as the destination accepts without blocking."""
         with contextlib.suppress(BlockingIOError):
             while self._backlog:
-                piece = bytes(self._backlog[:65_536])
+                chunk = bytes(self._backlog[:65_536])
                 try:
-                    taken = self._send(piece)
+                    taken = self._send(chunk)
                 except BlockingIOError:
                     raise
                 except OSError as error:
                     if error.errno in TRANSIENT_ERRNOS:
                         return
-                    taken = len(piece)  # the reader is gone, so the error cannot be reported
-                    self.dropped += piece.count(b"\n")
+                    taken = len(chunk)  # the reader is gone, so the error cannot be reported
+                    self.dropped += chunk.count(b"\n")
                 del self._backlog[:taken]
 
-    def _send(self, piece: bytes) -> int:
+    def _send(self, chunk: bytes) -> int:
         if self._socket is not None:
-            return self._socket.send(piece, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
-        return os.write(self._fd, piece)
+            return self._socket.send(chunk, socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)
+        return os.write(self._fd, chunk)
 
 
 def _open_file(file: Path) -> int:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.shm.arena import Arena
-from proxy.shm.inbox import FULL, WAKE, Inbox
+from proxy.shm.inbox import FULL, QUEUED_NEEDS_WAKEUP, Inbox
 from workers.system.wakeups import signal_eventfd
 
 
@@ -38,7 +38,7 @@ class Mailbox:
     def put(self, data: bytes) -> bool:
         """Append a message and wake the reader; return False if the ring is full."""
         outcome = self.inbox.push(INTERNAL_LISTENER, b"", 0, data)
-        if outcome == WAKE:
+        if outcome == QUEUED_NEEDS_WAKEUP:
             signal_eventfd(self.eventfd)
         return outcome != FULL
 

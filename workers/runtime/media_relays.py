@@ -19,13 +19,15 @@ RELAYS_KEY: Final = "engines"  # snapshot key for the rows of the rtpengine tabl
 MediaRelaySets = dict[int, list[GatewayEntry]]
 
 
-def build_media_relay_sets(settings: MediaSettings, read: Mapping[str, Any]) -> MediaRelaySets:
+def build_media_relay_sets(
+    settings: MediaSettings, table_data: Mapping[str, Any]
+) -> MediaRelaySets:
     """Return the media relays from the configuration and the database, by set number.
 
     Each entry's `uri` is the relay's ng protocol address.
     """
     found: MediaRelaySets = {}
-    stored = read.get(RELAYS_KEY, ()) if settings.table else ()
+    stored = table_data.get(RELAYS_KEY, ()) if settings.table else ()
     for described in (*settings.rtpengine, *stored):
         number, _, engine = described.rpartition(RELAY_SET_SEPARATOR)
         address, _, weight = engine.partition("=")
@@ -56,40 +58,46 @@ def build_relay_gateways(sets: MediaRelaySets, table: GatewayTable) -> dict[int,
 # -- operator overrides ---------------------------------------------------------------------------
 
 
-def is_relay_enabled(number: int, entry: GatewayEntry, known: GatewayStateStore) -> bool:
+def is_relay_enabled(set_number: int, entry: GatewayEntry, state_store: GatewayStateStore) -> bool:
     """Return True if a media relay is enabled in the relay set with the given number.
 
     An operator command for that one set takes precedence over the relay's general state.
     """
-    said = known.get(ADMIN_STATE_RECORD, _relay_override_key(number, entry))
-    return is_gateway_enabled(entry, known) if said is None else said.payload == b"\1"
+    override = state_store.get(ADMIN_STATE_RECORD, _relay_override_key(set_number, entry))
+    return is_gateway_enabled(entry, state_store) if override is None else override.payload == b"\1"
 
 
 def is_relay_enabled_in_any_set(
-    sets: MediaRelaySets, entry: GatewayEntry, known: GatewayStateStore
+    sets: MediaRelaySets, entry: GatewayEntry, state_store: GatewayStateStore
 ) -> bool:
     """Return True if a media relay is enabled in at least one set."""
-    return any(entry in sets[number] and is_relay_enabled(number, entry, known) for number in sets)
+    return any(
+        entry in sets[number] and is_relay_enabled(number, entry, state_store) for number in sets
+    )
 
 
 def set_relay_enabled(
-    number: int, entry: GatewayEntry, enabled: bool, known: GatewayStateStore, now_ms: int
+    set_number: int, entry: GatewayEntry, enabled: bool, state_store: GatewayStateStore, now_ms: int
 ) -> None:
     """Enable or disable a media relay in one set, cluster-wide."""
-    known.write_state(
-        ADMIN_STATE_RECORD, _relay_override_key(number, entry), bytes((enabled,)), now_ms
+    state_store.write_state(
+        ADMIN_STATE_RECORD, _relay_override_key(set_number, entry), bytes((enabled,)), now_ms
     )
 
 
 def set_relay_enabled_in_all_sets(
-    sets: MediaRelaySets, entry: GatewayEntry, enabled: bool, known: GatewayStateStore, now_ms: int
+    sets: MediaRelaySets,
+    entry: GatewayEntry,
+    enabled: bool,
+    state_store: GatewayStateStore,
+    now_ms: int,
 ) -> None:
     """Enable or disable a media relay in all sets, clearing any per-set overrides."""
-    set_enabled_override(entry, enabled, known, now_ms)
+    set_enabled_override(entry, enabled, state_store, now_ms)
     for number in sets:
-        known.remove_state(ADMIN_STATE_RECORD, _relay_override_key(number, entry), now_ms)
+        state_store.remove_state(ADMIN_STATE_RECORD, _relay_override_key(number, entry), now_ms)
 
 
-def _relay_override_key(number: int, entry: GatewayEntry) -> bytes:
+def _relay_override_key(set_number: int, entry: GatewayEntry) -> bytes:
     """Return the key that stores whether an operator has enabled a media relay in one relay set."""
-    return f"{entry.name} in {number}".encode()
+    return f"{entry.name} in {set_number}".encode()

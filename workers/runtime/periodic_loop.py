@@ -14,23 +14,23 @@ if TYPE_CHECKING:
 
 
 def run_periodic_loop(
-    child: ChildProcessContext, turn: Callable[[float, int], int], *eventfds: int
+    child: ChildProcessContext, tick: Callable[[float, int], int], *eventfds: int
 ) -> int:
-    """Call `turn` repeatedly until the process is told to stop; return the exit code.
+    """Call `tick` repeatedly until the process is told to stop; return the exit code.
 
-    `turn` gets the monotonic time in seconds and the wall time in ms, and returns the ms until its
+    `tick` gets the monotonic time in seconds and the wall time in ms, and returns the ms until its
     next call. It is called earlier if the process's wake-up eventfd or one in `eventfds` is
     signalled.
     """
-    poll, bell = select.poll(), WakeupListener(child.wakeup_fd, *eventfds)
-    for fd in (child.stop_fd, child.parent_fd, bell.fileno()):
+    poll, wakeup = select.poll(), WakeupListener(child.wakeup_fd, *eventfds)
+    for fd in (child.stop_fd, child.parent_fd, wakeup.fileno()):
         poll.register(fd, select.POLLIN)
     while True:
         child.heartbeat()
-        wait_ms = turn(time.monotonic(), time.time_ns() // 1_000_000)
+        wait_ms = tick(time.monotonic(), time.time_ns() // 1_000_000)
         child.readers.wake()
         ready = [fd for fd, _ in poll.poll(min(wait_ms, int(1_000 * child.max_sleep_s)))]
-        if ready == [bell.fileno()]:
-            bell.clear_wakeup()
+        if ready == [wakeup.fileno()]:
+            wakeup.clear_wakeup()
         elif ready:
             return 0

@@ -32,15 +32,15 @@ FREQUENCIES: Final[dict[str, Any]] = {
     "MONTHLY": MONTHLY,
     "YEARLY": YEARLY,
 }
-DAYS: Final = {
+WEEKDAY_NUMBERS: Final = {
     name: number for number, name in enumerate(("MO", "TU", "WE", "TH", "FR", "SA", "SU"))
 }
-_DURATION: Final = re.compile(
+_DURATION_PATTERN: Final = re.compile(
     r"(?:P(?:(\d+)W)?(?:(\d+)D)?T?)?(?:(\d+)H)?(?:(\d+)M)?(?:(\d+)S)?", re.IGNORECASE
 )
 _MIDNIGHT: Final[dict[str, Any]] = {"hour": 0, "minute": 0, "second": 0}
 # Offsets to the start and the end of a period, and its maximum length in days.
-_PERIODS: Final = {
+_PERIOD_BOUNDS: Final = {
     DAILY: (relativedelta(**_MIDNIGHT), relativedelta(days=1, **_MIDNIGHT), 1),
     WEEKLY: (
         relativedelta(weekday=MO(-1), **_MIDNIGHT),
@@ -54,7 +54,7 @@ _PERIODS: Final = {
         366,
     ),
 }
-_STEPS: Final = {DAILY: timedelta(days=1), WEEKLY: timedelta(days=7)}
+_PERIOD_LENGTHS: Final = {DAILY: timedelta(days=1), WEEKLY: timedelta(days=7)}
 # Ordinal of the day, week, month or year that contains a time. Day 1 was a Monday.
 _PERIOD_ORDINALS: Final[dict[Any, Callable[[datetime], int]]] = {
     DAILY: datetime.toordinal,
@@ -62,11 +62,14 @@ _PERIOD_ORDINALS: Final[dict[Any, Callable[[datetime], int]]] = {
     MONTHLY: lambda moment: 12 * moment.year + moment.month,
     YEARLY: lambda moment: moment.year,
 }
-_WEEKS: Final = {"month": 5, "year": 53}  # maximum occurrences of a weekday in each
-_LATE_YEAR: Final = 9968  # a leap year, after which every kind of year still comes
-_FIRST: Final = datetime(1970, 1, 1)
-_DAY: Final = re.compile(r"([+-]?\d+)?([A-Z]{2})")
-_START: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
+_MAX_WEEKDAY_OCCURRENCES: Final = {
+    "month": 5,
+    "year": 53,
+}  # maximum occurrences of a weekday in each
+_FAR_FUTURE_LEAP_YEAR: Final = 9968  # a leap year, after which every kind of year still comes
+_DEFAULT_DTSTART: Final = datetime(1970, 1, 1)
+_BYDAY_PATTERN: Final = re.compile(r"([+-]?\d+)?([A-Z]{2})")
+_DATETIME_PATTERN: Final = re.compile(r"\d{8}(T\d{6}Z?)?", re.IGNORECASE)
 
 
 class TimerecSource(Protocol):
@@ -83,18 +86,18 @@ class TimerecFlagUpdater:
     """
 
     def __init__(self) -> None:
-        self._book: RouteTable | None = None
-        self._times: list[TimePredicate] = []
+        self._route_snapshot: RouteTable | None = None
+        self._predicates: list[TimePredicate] = []
 
     def update_active_flags(self, source: TimerecSource, wall: int) -> None:
         """Update the active flag of each time recurrence; call once a second."""
         if source.snapshot is None:
             return
-        if source.snapshot is not self._book:
-            self._book = source.snapshot
-            self._times = [parse_timerec(each) for each in source.table_data["times"]]
+        if source.snapshot is not self._route_snapshot:
+            self._route_snapshot = source.snapshot
+            self._predicates = [parse_timerec(each) for each in source.table_data["times"]]
         now = datetime.fromtimestamp(wall, UTC)
-        for number, holds in enumerate(self._times):
+        for number, holds in enumerate(self._predicates):
             if source.snapshot.is_recurrence_active(number) != holds(now):
                 source.snapshot.set_recurrence_active(number, holds(now))
 
@@ -132,7 +135,7 @@ def _parse_or(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
     left, rest = _parse_and(tokens)
     while rest and rest[0] == "/":
         right, rest = _parse_and(rest[1:])
-        left = _combine(left, right, any)
+        left = _combine_predicates(left, right, any)
     return left, rest
 
 
@@ -140,14 +143,14 @@ def _parse_and(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
     left, rest = _parse_operand(tokens)
     while rest and rest[0] == "&":
         right, rest = _parse_operand(rest[1:])
-        left = _combine(left, right, all)
+        left = _combine_predicates(left, right, all)
     return left, rest
 
 
-def _combine(
-    left: TimePredicate, right: TimePredicate, how: Callable[[list[bool]], bool]
+def _combine_predicates(
+    left: TimePredicate, right: TimePredicate, any_or_all: Callable[[list[bool]], bool]
 ) -> TimePredicate:
-    return lambda now: how([left(now), right(now)])
+    return lambda now: any_or_all([left(now), right(now)])
 
 
 def _parse_operand(tokens: list[str]) -> tuple[TimePredicate, list[str]]:
@@ -169,14 +172,14 @@ def _parse_recurrence(text: str) -> TimePredicate:
     """Parse a single recurrence into a predicate on datetimes."""
     parts = [part.strip() for part in text.split("|")]
     zone: tzinfo = tzlocal()  # one shared tzinfo, so that date arithmetic uses wall-clock time
-    if parts[0] and not _START.fullmatch(parts[0]):
-        zone = _zone(parts.pop(0))
+    if parts[0] and not _DATETIME_PATTERN.fullmatch(parts[0]):
+        zone = _parse_time_zone(parts.pop(0))
     elif not parts[0]:
         parts.pop(0)
     parts += [""] * (11 - len(parts))
     given, end = _parse_datetime(parts[0], zone), _parse_datetime(parts[1], zone)
-    start = given or _FIRST.replace(tzinfo=zone)
-    length = _duration(parts[2]) if parts[2] else None
+    start = given or _DEFAULT_DTSTART.replace(tzinfo=zone)
+    length = _parse_duration(parts[2]) if parts[2] else None
     if not parts[3]:
         if given is None and parts[2]:
             raise ValueError("it has no dtstart")
@@ -186,14 +189,14 @@ def _parse_recurrence(text: str) -> TimePredicate:
         return lambda now: start <= now and (until is None or now < until)
     if length is None and end is not None:
         length = end - start
-    period = _period(parts[3:])
-    begins, ends, days = _PERIODS[period]
+    period = _bounding_period(parts[3:])
+    begins, ends, days = _PERIOD_BOUNDS[period]
     begin = start
     is_whole = length >= timedelta(days=days) if length else given is None
     if is_whole or (given is None and period == DAILY):
         begin, length = start + begins, timedelta(days=7) if period == WEEKLY else None
     last = _last_start_finder(
-        _rule(begin, parts[3:]), begin, _frequency(parts[3]), _interval(parts[5])
+        _build_rrule(begin, parts[3:]), begin, _parse_frequency(parts[3]), _parse_interval(parts[5])
     )
 
     def holds(now: datetime) -> bool:
@@ -205,7 +208,7 @@ def _parse_recurrence(text: str) -> TimePredicate:
     return holds
 
 
-def _period(parts: list[str]) -> Any:
+def _bounding_period(parts: list[str]) -> Any:
     """Return the calendar period (day, week, month or year) that bounds a recurring time window.
 
     The result is a dateutil rrule frequency. It is the timerec's own frequency, unless its fields
@@ -213,7 +216,7 @@ def _period(parts: list[str]) -> Any:
     most monthly.
     """
     frequency, _, _, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
-    chosen = _frequency(frequency)
+    chosen = _parse_frequency(frequency)
     if byday or bymonthday or byyearday or byweekno:
         return DAILY
     return max(chosen, MONTHLY) if bymonth else chosen
@@ -229,10 +232,10 @@ def _last_start_finder(
     applied here, because rrule would keep searching for a day that the interval always skips.
     """
     # For a date such as 30 February, rrule searches until the year 9999, so start close to it.
-    late = start.replace(year=_LATE_YEAR, tzinfo=None)
+    late = start.replace(year=_FAR_FUTURE_LEAP_YEAR, tzinfo=None)
     if next(iter(rule.replace(dtstart=late, until=None)), None) is None:
         return lambda _: None
-    step, number = _STEPS.get(frequency), _PERIOD_ORDINALS[frequency]
+    step, number = _PERIOD_LENGTHS.get(frequency), _PERIOD_ORDINALS[frequency]
 
     @lru_cache(maxsize=1)
     def last(minute: int) -> datetime | None:
@@ -247,48 +250,50 @@ def _last_start_finder(
     return last
 
 
-def _frequency(name: str) -> Any:
+def _parse_frequency(name: str) -> Any:
     if name.upper() not in FREQUENCIES:
         raise ValueError(f"{name!r} is not a valid frequency: use DAILY, WEEKLY, MONTHLY or YEARLY")
     return FREQUENCIES[name.upper()]
 
 
-def _rule(start: datetime, parts: list[str]) -> rrule:
+def _build_rrule(start: datetime, parts: list[str]) -> rrule:
     frequency, until, _, byday, bymonthday, byyearday, byweekno, bymonth = parts[:8]
-    chosen = _frequency(frequency)
-    within = "year" if chosen == YEARLY and not bymonth else "month"
+    chosen = _parse_frequency(frequency)
+    period_name = "year" if chosen == YEARLY and not bymonth else "month"
     return rrule(
         chosen,
         dtstart=start,
         until=_parse_datetime(until, start.tzinfo),
-        byweekday=[_weekday(each, within) for each in byday.split(",")] if byday else None,
-        bymonthday=_numbers(bymonthday),
-        byyearday=_numbers(byyearday),
-        byweekno=_numbers(byweekno),
-        bymonth=_numbers(bymonth),
+        byweekday=[_parse_weekday(each, period_name) for each in byday.split(",")]
+        if byday
+        else None,
+        bymonthday=_parse_int_list(bymonthday),
+        byyearday=_parse_int_list(byyearday),
+        byweekno=_parse_int_list(byweekno),
+        bymonth=_parse_int_list(bymonth),
         cache=True,
     )
 
 
-def _interval(text: str) -> int:
+def _parse_interval(text: str) -> int:
     """Parse the interval field; as in OpenSIPS, values below 1 count as 1."""
     return max(int(text or 1), 1)
 
 
-def _numbers(text: str) -> list[int] | None:
+def _parse_int_list(text: str) -> list[int] | None:
     return [int(each) for each in text.split(",")] if text else None
 
 
-def _weekday(text: str, within: str) -> weekday:
-    found = _DAY.fullmatch(text.strip().upper())
-    if found is None or found[2] not in DAYS:
+def _parse_weekday(text: str, period_name: str) -> weekday:
+    found = _BYDAY_PATTERN.fullmatch(text.strip().upper())
+    if found is None or found[2] not in WEEKDAY_NUMBERS:
         raise ValueError(f"{text!r} is not a day of the week: use MO, TU, ... or 1MO, -1FR")
-    if abs(int(found[1] or 0)) > _WEEKS[within]:
-        raise ValueError(f"no {within} has a {found[0]}")
-    return weekday(DAYS[found[2]], int(found[1]) if found[1] else None)
+    if abs(int(found[1] or 0)) > _MAX_WEEKDAY_OCCURRENCES[period_name]:
+        raise ValueError(f"no {period_name} has a {found[0]}")
+    return weekday(WEEKDAY_NUMBERS[found[2]], int(found[1]) if found[1] else None)
 
 
-def _zone(name: str) -> tzinfo:
+def _parse_time_zone(name: str) -> tzinfo:
     try:
         return ZoneInfo(name)
     except (KeyError, OSError, ValueError):
@@ -298,7 +303,7 @@ def _zone(name: str) -> tzinfo:
 def _parse_datetime(text: str, zone: tzinfo | None) -> datetime | None:
     if not text:
         return None
-    if not _START.fullmatch(text):
+    if not _DATETIME_PATTERN.fullmatch(text):
         raise ValueError(f"{text!r} is not a valid time: write 20270131T080000")
     shape = "%Y%m%dT%H%M%S" if "T" in text.upper() else "%Y%m%d"
     moment = datetime.strptime(text.upper().rstrip("Z"), shape)
@@ -307,8 +312,8 @@ def _parse_datetime(text: str, zone: tzinfo | None) -> datetime | None:
     return moment.replace(tzinfo=zone)
 
 
-def _duration(text: str) -> timedelta:
-    found = _DURATION.fullmatch(text)
+def _parse_duration(text: str) -> timedelta:
+    found = _DURATION_PATTERN.fullmatch(text)
     if found is None or not any(found.groups()):
         raise ValueError(f"{text!r} is not a valid duration: write P1DT2H30M or 8H")
     weeks, days, hours, minutes, seconds = (int(each or 0) for each in found.groups())

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from proxy.shm.page import SharedByteString
 
-RELOADS: Final = "reloads.state"
+RELOAD_STATE_FILE: Final = "reloads.state"
 
 
 class ReloadOutcome(NamedTuple):

@@ -14,19 +14,21 @@ from dataclasses import dataclass
 from typing import Final
 
 from proxy.errors import ConfigError
-from workers.runtime.log_levels import ROWS, create_memfd
+from workers.runtime.log_levels import MAX_PROCESS_ROWS, create_memfd
 from workers.settings.sections import Config
 
-AREA_BYTES: Final = 4 << 20
-_OFFERED: Final = 0  # the number of the last offer
-_SETTLED: Final = 1  # the number of the last offer committed or withdrawn
-_COMMITTED: Final = 2  # the number of the committed revision
-_LENGTH: Final = 3
-_VOTES: Final = 4  # per row from here: 2 * the last offer voted on, plus 1 for yes
-_ACTIVE: Final = _VOTES + ROWS  # per row: the revision that the process runs
-_WORDS: Final = _ACTIVE + ROWS
+SHARED_MEMORY_BYTES: Final = 4 << 20
+_OFFERED_REVISION_INDEX: Final = 0  # the number of the last offer
+_DECIDED_REVISION_INDEX: Final = 1  # the number of the last offer committed or withdrawn
+_COMMITTED_REVISION_INDEX: Final = 2  # the number of the committed revision
+_REVISION_LENGTH_INDEX: Final = 3
+_FIRST_VOTE_INDEX: Final = 4  # per row from here: 2 * the last offer voted on, plus 1 for yes
+_FIRST_ACTIVE_REVISION_INDEX: Final = (
+    _FIRST_VOTE_INDEX + MAX_PROCESS_ROWS
+)  # per row: the revision that the process runs
+_HEADER_U32_COUNT: Final = _FIRST_ACTIVE_REVISION_INDEX + MAX_PROCESS_ROWS
 SUPERVISOR_ROW: Final = 0
-_TEXT_AT: Final = 4 * _WORDS
+_REVISION_DATA_OFFSET: Final = 4 * _HEADER_U32_COUNT
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +58,13 @@ class ConfigRevisionBoard:
     """
 
     def __init__(self, first: int = 1, fd: int | None = None) -> None:
-        self.fd = create_memfd(AREA_BYTES) if fd is None else fd
-        self._map = mmap.mmap(self.fd, AREA_BYTES)
-        self._words = memoryview(self._map)[:_TEXT_AT].cast("I")
+        self.fd = create_memfd(SHARED_MEMORY_BYTES) if fd is None else fd
+        self._mmap = mmap.mmap(self.fd, SHARED_MEMORY_BYTES)
+        self._header_u32s = memoryview(self._mmap)[:_REVISION_DATA_OFFSET].cast("I")
         if fd is None:
-            self._words[_OFFERED] = self._words[_SETTLED] = first
+            self._header_u32s[_OFFERED_REVISION_INDEX] = self._header_u32s[
+                _DECIDED_REVISION_INDEX
+            ] = first
             self._commit(first)
 
     # -- the supervisor ----------------------------------------------------------------------------
@@ -71,65 +75,70 @@ class ConfigRevisionBoard:
         The other processes do not read it until `offer_revision()` is called.
         """
         text = revision.to_bytes()
-        if len(text) > AREA_BYTES - _TEXT_AT:
+        if len(text) > SHARED_MEMORY_BYTES - _REVISION_DATA_OFFSET:
             raise ConfigError(["The configuration and its routing script are too large."])
-        self._words[_LENGTH] = len(text)
-        self._map[_TEXT_AT : _TEXT_AT + len(text)] = text
+        self._header_u32s[_REVISION_LENGTH_INDEX] = len(text)
+        self._mmap[_REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET + len(text)] = text
 
     def offer_revision(self) -> None:
         """Ask every process to prepare for the revision stored by `store_revision()`."""
-        self._words[_OFFERED] += 1
+        self._header_u32s[_OFFERED_REVISION_INDEX] += 1
 
-    def commit_or_withdraw(self, holds: bool) -> None:
+    def commit_or_withdraw(self, should_commit: bool) -> None:
         """End a configuration reload by telling all processes to apply or discard the new revision.
 
-        They apply it if `holds` is True.
+        They apply it if `should_commit` is True.
         """
-        if holds:
-            self._commit(self._words[_OFFERED])
-        self._words[_SETTLED] = self._words[_OFFERED]
+        if should_commit:
+            self._commit(self._header_u32s[_OFFERED_REVISION_INDEX])
+        self._header_u32s[_DECIDED_REVISION_INDEX] = self._header_u32s[_OFFERED_REVISION_INDEX]
 
     def _commit(self, number: int) -> None:
-        self._words[_COMMITTED] = number
+        self._header_u32s[_COMMITTED_REVISION_INDEX] = number
         self.set_active_revision(SUPERVISOR_ROW, number)
 
     def get_vote(self, row: int) -> bool | None:
         """Return whether a process can apply the offered revision, or None if it has not voted."""
-        number, ready = divmod(self._words[_VOTES + row], 2)
+        number, ready = divmod(self._header_u32s[_FIRST_VOTE_INDEX + row], 2)
         return bool(ready) if number == self.offered_revision_number else None
 
     # -- every process -----------------------------------------------------------------------------
 
     def load_revision(self) -> ConfigRevision:
         """Return the revision stored by `store_revision()`."""
-        return ConfigRevision.from_bytes(self._map[_TEXT_AT : _TEXT_AT + self._words[_LENGTH]])
+        return ConfigRevision.from_bytes(
+            self._mmap[
+                _REVISION_DATA_OFFSET : _REVISION_DATA_OFFSET
+                + self._header_u32s[_REVISION_LENGTH_INDEX]
+            ]
+        )
 
     @property
     def offered_revision_number(self) -> int:
         """The number of the last configuration revision offered to the processes in a reload."""
-        return self._words[_OFFERED]
+        return self._header_u32s[_OFFERED_REVISION_INDEX]
 
     @property
     def last_decided_revision(self) -> int:
         """The number of the last configuration revision that a reload applied or discarded."""
-        return self._words[_SETTLED]
+        return self._header_u32s[_DECIDED_REVISION_INDEX]
 
     @property
     def committed_revision_number(self) -> int:
         """The number of the configuration revision that all processes are meant to run."""
-        return self._words[_COMMITTED]
+        return self._header_u32s[_COMMITTED_REVISION_INDEX]
 
     def get_active_revision(self, row: int) -> int:
         """Return the number of the revision that the process in `row` is running."""
-        return self._words[_ACTIVE + row]
+        return self._header_u32s[_FIRST_ACTIVE_REVISION_INDEX + row]
 
     def set_active_revision(self, row: int, number: int) -> None:
         """Record that the process in `row` is running revision `number`."""
-        self._words[_ACTIVE + row] = number
+        self._header_u32s[_FIRST_ACTIVE_REVISION_INDEX + row] = number
 
     def cast_vote(self, row: int, number: int, ready: bool) -> None:
         """Report to the supervisor whether a process can apply a new configuration revision.
 
         `row` is the process's row in the process table, and `number` identifies the revision.
         """
-        self._words[_VOTES + row] = 2 * number + ready
+        self._header_u32s[_FIRST_VOTE_INDEX + row] = 2 * number + ready

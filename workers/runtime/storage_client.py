@@ -1,8 +1,8 @@
-"""A worker's non-blocking client for queries to the storage process.
+"""A worker's non-blocking client for database queries, which the storage process runs.
 
-Each query has a number and a `Pending`. The result arrives in one or more messages in the worker's
-inbox and finishes the `Pending`. A query that times out finishes as `TIMED_OUT`; a `Pending` that
-can still use the result is finished again when it arrives.
+Each query has a number and a `Pending`, the future that receives its result. The result arrives in
+one or more messages in the worker's inbox. A query that times out finishes as `TIMED_OUT`; a
+`Pending` that can still use the result is finished again when it arrives.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ QUERY_NUMBER_MASK: Final = 0xFFFF_FFFF
 RETRY_DELAY_S: Final = 0.1
 MAX_OPEN_QUERIES: Final = 2 * MAX_PENDING_LOOKUPS  # queries whose results are still accepted
 LATE_RESULT_WINDOW_S: Final = 60.0
-READY_SECONDS: Final = 10.0
+STORAGE_READY_TIMEOUT_S: Final = 10.0
 POLL_INTERVAL_MS: Final = 5
 
 
@@ -56,7 +56,9 @@ class InFlightStorageQuery(NamedTuple):
 UNAVAILABLE: Final = StorageResult(int(QueryStatus.UNAVAILABLE), [])
 
 
-def wait_for_storage_ready(child: ChildProcessContext, seconds: float = READY_SECONDS) -> None:
+def wait_for_storage_ready(
+    child: ChildProcessContext, seconds: float = STORAGE_READY_TIMEOUT_S
+) -> None:
     """Delay a worker's startup until the storage process is ready to answer queries.
 
     The first authentication could otherwise fail to find its user. If the node has no registrations
@@ -70,12 +72,16 @@ def wait_for_storage_ready(child: ChildProcessContext, seconds: float = READY_SE
     for fd in (child.stop_fd, child.parent_fd):
         ended.register(fd, select.POLLIN)
     until = time.monotonic() + seconds
-    while child.config.needs_storage_process and not _is_ready(child) and time.monotonic() < until:
+    while (
+        child.config.needs_storage_process
+        and not _is_storage_ready(child)
+        and time.monotonic() < until
+    ):
         if ended.poll(POLL_INTERVAL_MS):
             return
 
 
-def _is_ready(child: ChildProcessContext) -> bool:
+def _is_storage_ready(child: ChildProcessContext) -> bool:
     text = child.tables.storage.read()
     if not text or child.tables.location.count:
         return bool(text)
@@ -92,8 +98,8 @@ def storage_mailbox(child: ChildProcessContext) -> Mailbox:
 class StorageQueryRetryTimer(TimerOwner):
     """Timer that retries a query the storage mailbox did not accept, until it times out."""
 
-    def __init__(self, questions: StorageClient, message: bytes, pending: Pending) -> None:
-        self.questions = questions
+    def __init__(self, client: StorageClient, message: bytes, pending: Pending) -> None:
+        self.questions = client
         self.message = message
         self.pending = pending
 
@@ -113,7 +119,7 @@ class StorageClient:
     def __init__(self, child: ChildProcessContext, worker: WorkerContext, first: int = 0) -> None:
         self.child = child
         self.worker = worker
-        self.wait_s = child.config.storage.wait_seconds
+        self.query_timeout_s = child.config.storage.wait_seconds
         self.is_enabled = child.config.needs_storage_process
         self.number = first & QUERY_NUMBER_MASK
         self.open_queries: dict[int, InFlightStorageQuery] = {}
@@ -135,7 +141,7 @@ class StorageClient:
             pending.finish(UNAVAILABLE)
             return
         if not self.worker.pendings.start_operation(
-            pending, seconds or self.wait_s, self.worker.now
+            pending, seconds or self.query_timeout_s, self.worker.now
         ):
             return
         self.number = self.number + 1 & QUERY_NUMBER_MASK
@@ -160,11 +166,11 @@ class StorageClient:
             return
         if part.query_id not in self.open_queries:
             return
-        asked = self.open_queries[part.query_id]
-        asked.rows.extend(part.rows)
+        in_flight = self.open_queries[part.query_id]
+        in_flight.rows.extend(part.rows)
         if not part.has_more:
             del self.open_queries[part.query_id]
-            asked.pending.finish(StorageResult(part.status, asked.rows))
+            in_flight.pending.finish(StorageResult(part.status, in_flight.rows))
 
     def _drop_expired_queries(self) -> None:
         """Discard the queries that timed out so long ago that a late result is of no use.
@@ -173,10 +179,11 @@ class StorageClient:
         """
         while self.open_queries:
             number = next(iter(self.open_queries))
-            asked = self.open_queries[number]
+            in_flight = self.open_queries[number]
             is_kept = (
-                self.worker.now < asked.expires_at and len(self.open_queries) <= MAX_OPEN_QUERIES
+                self.worker.now < in_flight.expires_at
+                and len(self.open_queries) <= MAX_OPEN_QUERIES
             )
-            if is_kept or not asked.pending.done:
+            if is_kept or not in_flight.pending.done:
                 return
             del self.open_queries[number]

@@ -6,13 +6,13 @@ from typing import Final, NamedTuple
 
 import orjson
 
-from proxy.features.auth.result_cache import ABSENT, UserCache
+from proxy.features.auth.result_cache import RESULT_NOT_FOUND, UserCache
 from proxy.features.auth.user_queries import AliasQuery, UrisQuery, subscriber_cache_key
 from proxy.registrar.domains import normalize_domain
 from proxy.shm.in_parts import iter_batches
 from proxy.storage.queries import QueryKind, StorageQuery, encode_storage_query
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.gateways import ROUTING
+from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import CLUSTERER, InternalMessage, send_internal_message
 from workers.runtime.storage_client import storage_mailbox
 from workers.settings.sections import Config
@@ -23,7 +23,7 @@ SCAN_BATCH: Final = 500
 LIST_IDS: Final = {"domain": DOMAINS_LIST, "address": ADDRESSES_LIST}
 # How long a peer denies a removed user without asking its own copy of the table `subscriber`.
 # Replication can hold a deletion back for a minute (workers/storage/provisioning.py).
-REMOVAL_HOLD_S: Final = 90
+DENY_REMOVED_USER_S: Final = 90
 
 
 class CredentialInvalidation(NamedTuple):
@@ -60,11 +60,11 @@ def get_subscriber_cache(child: ChildProcessContext, tables: AccessTables) -> Us
     return build_query_cache(child.config.auth, tables)
 
 
-def clear_subscriber_cache(child: ChildProcessContext, answers: UserCache) -> None:
+def clear_subscriber_cache(child: ChildProcessContext, cache: UserCache) -> None:
     """Clear the subscriber cache, so that the next request queries the database."""
-    for rows in iter_batches(answers.table.scan, SCAN_BATCH):
+    for rows in iter_batches(cache.table.scan, SCAN_BATCH):
         for key, _ in rows:
-            answers.invalidate(key)
+            cache.invalidate(key)
         child.heartbeat()
 
 
@@ -78,30 +78,34 @@ def invalidate_peer_credentials(
     return send_internal_message(child, CLUSTERER, InternalMessage.AUTH_DROP, body)
 
 
-def apply_credential_invalidation(child: ChildProcessContext, drop: CredentialInvalidation) -> None:
+def apply_credential_invalidation(
+    child: ChildProcessContext, invalidation: CredentialInvalidation
+) -> None:
     """Remove the credentials that another node has invalidated from this node's cache."""
     tables, config = child.tables.access_tables, child.config
     if tables is None:
         return
-    if drop.table:
-        _request_reload(child, drop.table)
+    if invalidation.table:
+        _request_reload(child, invalidation.table)
         return
     cache = get_subscriber_cache(child, tables)
-    if not drop.user:
+    if not invalidation.user:
         clear_subscriber_cache(child, cache)
         return
-    for key in subscriber_cache_keys(config, drop.user, drop.realm):
+    for key in subscriber_cache_keys(config, invalidation.user, invalidation.realm):
         cache.invalidate(key)
-    user, domain = drop.user.encode(), normalize_domain(drop.realm.encode())
+    user, domain = invalidation.user.encode(), normalize_domain(invalidation.realm.encode())
     for query in (AliasQuery, UrisQuery):  # the name may be an alias, or have rows in `uri`
         cache.invalidate(query(user, domain).cache_key)
-    if drop.is_removed and "subscriber" in config.cluster.provisioned:
+    if invalidation.is_removed and "subscriber" in config.cluster.provisioned:
         # This node's database has the row until the deletion is replicated, which clears these
         # entries again. Without them the user could register here in the meantime.
         realm = config.auth.realm.encode() or domain
         for full_name in (b"", user + b"@" + domain):
             key = subscriber_cache_key(user, realm, domain, full_name)
-            cache.store_result(key, ABSENT, b"", drop.issued_ms // 1_000 + REMOVAL_HOLD_S)
+            cache.store_result(
+                key, RESULT_NOT_FOUND, b"", invalidation.issued_ms // 1_000 + DENY_REMOVED_USER_S
+            )
 
 
 def _request_reload(child: ChildProcessContext, table: str) -> None:
@@ -112,5 +116,5 @@ def _request_reload(child: ChildProcessContext, table: str) -> None:
     if table in LIST_IDS:
         worker = child.tables.shards.owning_worker(0)  # any active worker will do
         send_internal_message(child, worker, InternalMessage.RELOAD_LIST, bytes((LIST_IDS[table],)))
-    elif any(each.table == ROUTING for each in child.config.gateways.values()):
+    elif any(each.table == DR_GATEWAYS_TABLE for each in child.config.gateways.values()):
         storage_mailbox(child).put(encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, [])))

@@ -16,7 +16,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 
 SYNC_TIMEOUT_S: Final = 5.0
-RESEND_S: Final = 0.25  # a full inbox or socket drops messages
+SYNC_RESEND_INTERVAL_S: Final = 0.25  # a full inbox or socket drops messages
 
 
 def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
@@ -29,7 +29,7 @@ def sync_workers(child: ChildProcessContext, message: InternalMessage) -> None:
     deadline = time.monotonic() + SYNC_TIMEOUT_S
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind("")  # the kernel assigns an abstract address
-        receiver.settimeout(RESEND_S)
+        receiver.settimeout(SYNC_RESEND_INTERVAL_S)
         while waiting and time.monotonic() < deadline:
             for slot in waiting:
                 send_internal_message(child, slot, message, receiver.getsockname())

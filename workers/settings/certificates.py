@@ -53,7 +53,9 @@ NON_CERTIFICATE_HINTS: Final = {
 PRIVATE_KEY_LABEL: Final = "PRIVATE KEY"
 ENCRYPTED_KEY_LABEL: Final = "ENCRYPTED PRIVATE KEY"
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
-_SPACE: Final = re.compile(r"\\[nr]|\s")  # some tools store PEM on one line, with literal \n
+_PEM_WHITESPACE_PATTERN: Final = re.compile(
+    r"\\[nr]|\s"
+)  # some tools store PEM on one line, with literal \n
 _DER_LENGTH: Final = rb"(?:[\x00-\x7f]|\x81.|\x82..|\x83...)"
 _DER_SIGNATURES: Final = [  # leading bytes of DER files, with the matching PEM label
     (re.compile(rb"\x30" + _DER_LENGTH + inside, re.DOTALL), label)
@@ -94,7 +96,7 @@ def _read_pem_blocks(path: Path) -> list[tuple[str, bytes]]:
             found.append((ENCRYPTED_KEY_LABEL, b""))
             continue
         try:
-            inside = b64decode(_SPACE.sub("", body), validate=True)
+            inside = b64decode(_PEM_WHITESPACE_PATTERN.sub("", body), validate=True)
         except ValueError:
             raise CertificateError(
                 f"{path} has a corrupt {label} block: copy the file again."
@@ -302,7 +304,7 @@ class TlsContexts:
             usual = self._pairs_for_names(*self.infos[0].host_names) or self.pairs[:1]
             self.server = self._server_context(settings, usual)
         names = dict.fromkeys(name for facts in self.infos for name in facts.host_names)
-        self.by_name = {
+        self.contexts_by_host_name = {
             name: self._server_context(settings, self._pairs_for_names(name)) for name in names
         }
         if self.server is not None and len({facts.host_names for facts in self.infos}) > 1:
@@ -337,7 +339,9 @@ class TlsContexts:
         if name is None:
             return
         wanted = name.lower()
-        found = self.by_name.get(wanted) or self.by_name.get("*." + wanted.partition(".")[2])
+        found = self.contexts_by_host_name.get(wanted) or self.contexts_by_host_name.get(
+            "*." + wanted.partition(".")[2]
+        )
         if found is not None:
             connection.context = found
 
@@ -345,7 +349,7 @@ class TlsContexts:
     def server_contexts(self) -> list[ssl.SSLContext]:
         """All server-side SSL contexts: the default one and one per host name."""
         first = [] if self.server is None else [self.server]
-        return [*first, *self.by_name.values()]
+        return [*first, *self.contexts_by_host_name.values()]
 
     @property
     def days_until_expiry(self) -> int:

@@ -11,7 +11,7 @@ from proxy.cluster.settings import ClusterTimers
 from proxy.errors import ConfigError
 from proxy.limits import bounds
 from proxy.storage.provisioned import DEFAULT_SHARED_TABLES
-from workers.settings.contents import CONTENTS
+from workers.settings.contents import REPLICATED_DATA_KINDS
 from workers.settings.declaration import RELOADABLE, SettingValueDocLabel
 from workers.settings.text_files import read_text
 from workers.settings.value_types import (
@@ -25,18 +25,18 @@ from workers.settings.value_types import (
 )
 
 CLUSTER_PORT: Final = 5555
-_Z85: Final = (
+_Z85_ALPHABET: Final = (
     "0123456789abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ.-:+=^!/*?&<>()[]{}@%$#"
 )
 _KEY_CHARACTERS: Final = 40
 # the last two appear in the OpenSIPS `clusterer` table
-_SCHEMES: Final = ("tcp://", "bin:", "bins:")
+_CLUSTER_URL_SCHEMES: Final = ("tcp://", "bin:", "bins:")
 CLUSTER_URL_HINT: Final = (
     f'write "tcp://192.0.2.1:{CLUSTER_PORT}", with an IP address, not a host name'
 )
 
 DEFAULT_TIMING: Final = ClusterTimers()
-CONTENT_NAMES: Final = tuple(each.name for each in CONTENTS)
+CONTENT_NAMES: Final = tuple(each.name for each in REPLICATED_DATA_KINDS)
 
 
 def parse_cluster_url(value: object) -> Endpoint:
@@ -44,7 +44,7 @@ def parse_cluster_url(value: object) -> Endpoint:
     if isinstance(value, Endpoint):
         return value
     text = value if isinstance(value, str) else ""
-    scheme = next((each for each in _SCHEMES if text.startswith(each)), None)
+    scheme = next((each for each in _CLUSTER_URL_SCHEMES if text.startswith(each)), None)
     if scheme is None:
         raise ValueError(f"is not a valid node URL: {CLUSTER_URL_HINT}")
     endpoint = parse_endpoint(text.removeprefix(scheme).removeprefix("//"), CLUSTER_PORT)
@@ -63,7 +63,7 @@ def _parse_config_url(value: object) -> Endpoint:
 
 def is_curve_key(text: str) -> bool:
     """Return True if the text is a CURVE key: 32 bytes in Z85 encoding."""
-    if len(text) != _KEY_CHARACTERS or not set(text) <= set(_Z85):
+    if len(text) != _KEY_CHARACTERS or not set(text) <= set(_Z85_ALPHABET):
         return False
     groups = (text[at : at + 5] for at in range(0, _KEY_CHARACTERS, 5))
     return all(_decode_z85_group(group) < 2**32 for group in groups)
@@ -72,7 +72,7 @@ def is_curve_key(text: str) -> bool:
 def _decode_z85_group(group: str) -> int:
     value = 0
     for letter in group:
-        value = value * 85 + _Z85.index(letter)
+        value = value * 85 + _Z85_ALPHABET.index(letter)
     return value
 
 
@@ -123,7 +123,7 @@ def _normalize_ip(value: str) -> str:
         raise ValueError('is not an IP address: write "192.0.2.1" or "2001:db8::1"') from None
 
 
-def _expand_provisioned(value: object) -> object:
+def _expand_provisioned_tables(value: object) -> object:
     if isinstance(value, bool):
         return DEFAULT_SHARED_TABLES if value else ()
     return value
@@ -247,7 +247,7 @@ class ClusterSettings(ClusterMembershipSettings):
 
     provisioned: Annotated[
         tuple[TableName, ...],
-        BeforeValidator(_expand_provisioned),
+        BeforeValidator(_expand_provisioned_tables),
         SettingValueDocLabel("table"),
         Field(max_length=64, examples=[True]),
     ] = ()

@@ -24,7 +24,7 @@ PROFILES: Final = "profiles"
 LIMITS: Final = "limits"
 DESTINATIONS: Final = "destinations"
 SUBSCRIPTIONS: Final = "subscriptions"
-WAKING: Final = "waking"
+STORED_REQUESTS: Final = "waking"
 TABLES: Final = "tables"
 
 
@@ -89,7 +89,7 @@ class ReplicatedDataKind:
     added_after_0_1: bool = False  # added after 0.1.0, so it must be hidden from 0.1.0 nodes
 
 
-CONTENTS: Final = (
+REPLICATED_DATA_KINDS: Final = (
     ReplicatedDataKind(
         LOCATION, "usrloc-contact-repl", _has_location_in_memory, table_id=table_ids.LOCATION
     ),
@@ -103,7 +103,7 @@ CONTENTS: Final = (
         added_after_0_1=True,
     ),
     ReplicatedDataKind(
-        WAKING,
+        STORED_REQUESTS,
         "push-call-repl",
         _has_stored_requests,
         table_id=table_ids.WAKING,
@@ -116,11 +116,13 @@ CONTENTS: Final = (
     ReplicatedDataKind(LIMITS, "ratelimit-pipe-repl", _always, counter_type=PIPE),
 )
 TABLES_ADDED_AFTER_0_1: Final = frozenset(
-    each.table_id for each in CONTENTS if each.added_after_0_1
+    each.table_id for each in REPLICATED_DATA_KINDS if each.added_after_0_1
 )
 TABLE_CAPABILITIES: Final = {
-    each.table_id: each.opensips_capability_name for each in CONTENTS if each.table_id
+    each.table_id: each.opensips_capability_name for each in REPLICATED_DATA_KINDS if each.table_id
 }
 COUNTER_CAPABILITIES: Final = {
-    each.counter_type: each.opensips_capability_name for each in CONTENTS if each.counter_type
+    each.counter_type: each.opensips_capability_name
+    for each in REPLICATED_DATA_KINDS
+    if each.counter_type
 }

@@ -30,7 +30,7 @@ DRIVERS: Final = {
 }
 ENV_PREFIX: Final = "env:"
 FILE_PREFIX: Final = "file:"
-HOST: Final = re.compile(r"[\w.:-]+")
+HOST_PATTERN: Final = re.compile(r"[\w.:-]+")
 # as in SQLAlchemy, the password may contain # ? /
 USERINFO_PATTERN: Final = re.compile(r"://[^:/]*(?::[^@]*)?@")
 TIMEOUT_OPTIONS: Final = ("socket_timeout", "socket_connect_timeout")
@@ -41,7 +41,7 @@ POSTGRESQL_FILE_OPTIONS: Final = (
 MYSQL_FILE_OPTION: Final = re.compile(r"(?<=[?&])(ssl_(?:ca|capath|cert|key))=([^&]+)")
 # An @ in an option, as in host:5432/db?user=name@server, does not end a password.
 OPTION_WITH_AT_SIGN: Final = re.compile(r"://[^:/?]*(?::\d+(?:,[^/?]*)?)?(?:/[^?]*)?\?\w+=.*@")
-POSTGRESQL_HOST: Final = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(\d*))?")
+POSTGRESQL_HOST_PATTERN: Final = re.compile(r"(?:\[([^\]]+)\]|([^:\[\]]*))(?::(\d*))?")
 
 
 def parse_database_url(value: str, folder: Path) -> str:
@@ -122,7 +122,7 @@ def _parse_postgresql_url(url: str, folder: Path) -> str:
 
 def _parse_postgresql_host(text: str) -> tuple[str, str]:
     """Split one item of a URL's host list into host and port, either of which may be empty."""
-    found = POSTGRESQL_HOST.fullmatch(text)
+    found = POSTGRESQL_HOST_PATTERN.fullmatch(text)
     if found is None or (found[3] and not 0 < int(found[3]) < 1 << 16):
         raise ValueError('has an invalid host or port: "postgresql://user:password@host:5432/name"')
     return unquote(found[1] or found[2]), found[3] or ""
@@ -171,7 +171,7 @@ def _parse_key_value_url(parts: SplitResult, product: KeyValueBackend, folder: P
 
 def _has_valid_host_port(parts: SplitResult) -> bool:
     """Return True if a URL has a single valid host and a valid port."""
-    return bool(HOST.fullmatch(parts.hostname or "")) and _has_valid_port(parts)
+    return bool(HOST_PATTERN.fullmatch(parts.hostname or "")) and _has_valid_port(parts)
 
 
 def _has_valid_port(parts: SplitResult) -> bool:

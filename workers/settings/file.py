@@ -74,7 +74,7 @@ def _error_line(
     return line
 
 
-_KEY = "[key]"  # pydantic's marker for an error in a key rather than its value
+_PYDANTIC_KEY_MARKER = "[key]"  # pydantic's marker for an error in a key rather than its value
 _ERROR_MESSAGES = {
     "int_type": "must be an integer",
     "float_type": "must be a number",
@@ -127,12 +127,12 @@ def _contains_table(value: object) -> bool:
     return isinstance(value, (dict, Section))
 
 
-def _unknown_key_message(name: str, loc: tuple[int | str, ...], found: object) -> str:
+def _unknown_key_message(name: str, loc: tuple[int | str, ...], value: object) -> str:
     """Return the error message for an unknown setting or section, with suggestions."""
     from difflib import get_close_matches  # imported lazily to keep startup fast
 
     *sections, last = map(str, loc)
-    if not sections and not isinstance(found, dict):
+    if not sections and not isinstance(value, dict):
         return f"{last} is outside any section: add its section header above it, such as [node]"
     model: Any = Config
     for section in sections:  # a part that is not a field is a user-chosen name or a list index
@@ -147,22 +147,22 @@ def _unknown_key_message(name: str, loc: tuple[int | str, ...], found: object) -
     )
 
 
-def _section_class(kind: Any) -> Any:
+def _section_class(annotation: Any) -> Any:
     """Return the section class inside a type annotation such as a dict or list, or None."""
-    if hasattr(kind, "model_fields"):
-        return kind
-    return next(filter(None, map(_section_class, get_args(kind))), None)
+    if hasattr(annotation, "model_fields"):
+        return annotation
+    return next(filter(None, map(_section_class, get_args(annotation))), None)
 
 
-def _is_quoted_literal(found: object) -> bool:
+def _is_quoted_literal(value: object) -> bool:
     """Return True if a string would be a TOML number or boolean without its quotes."""
     with suppress(tomllib.TOMLDecodeError):
-        return isinstance(found, str) and not isinstance(tomllib.loads(f"x = {found}")["x"], str)
+        return isinstance(value, str) and not isinstance(tomllib.loads(f"x = {value}")["x"], str)
     return False
 
 
 def _key_path(loc: tuple[int | str, ...]) -> list[str]:
-    return [part for part in loc if isinstance(part, str) and part != _KEY]
+    return [part for part in loc if isinstance(part, str) and part != _PYDANTIC_KEY_MARKER]
 
 
 def _setting_name(loc: tuple[int | str, ...]) -> str:

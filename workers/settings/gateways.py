@@ -20,15 +20,17 @@ from workers.settings.value_types import (
     WholeSeconds,
 )
 
-_NAME = re.compile(r"[A-Za-z0-9_.-]+")
-_DIAL_STRING = re.compile(r"[0-9A-Za-z+*#.-]*")
-_HOST = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?")
-_URI_USER = re.compile(r"(?:[A-Za-z0-9_.!~*'()&=+$,;?/-]|%[0-9A-Fa-f]{2})*")  # RFC 3261 §25.1
+_GATEWAY_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]+")
+_DIAL_STRING_PATTERN = re.compile(r"[0-9A-Za-z+*#.-]*")
+_HOST_PATTERN = re.compile(r"[a-z0-9]([a-z0-9.-]*[a-z0-9])?")
+_URI_USER_PATTERN = re.compile(
+    r"(?:[A-Za-z0-9_.!~*'()&=+$,;?/-]|%[0-9A-Fa-f]{2})*"
+)  # RFC 3261 §25.1
 MAX_SETTING_VALUE = 1_000_000
 
 
 def _validate_name(value: str) -> str:
-    if not _NAME.fullmatch(value) or len(value) > bounds.GATEWAY_NAME_BYTES:
+    if not _GATEWAY_NAME_PATTERN.fullmatch(value) or len(value) > bounds.GATEWAY_NAME_BYTES:
         raise ValueError("is not a valid name: use up to 64 letters, digits, and _ . -")
     return value
 
@@ -59,13 +61,13 @@ def _validate_optional_uri(value: str) -> str:
 
 
 def _validate_prefix(value: str) -> str:
-    if not _DIAL_STRING.fullmatch(value):
+    if not _DIAL_STRING_PATTERN.fullmatch(value):
         raise ValueError("is not a valid dial prefix")
     return value
 
 
 def _validate_user(value: str) -> str:
-    if not _URI_USER.fullmatch(value):
+    if not _URI_USER_PATTERN.fullmatch(value):
         raise ValueError('is not the user part of a SIP URI: write it without "sip:" and "@"')
     return value
 
@@ -79,7 +81,7 @@ def _validate_sources(networks: tuple[Network, ...]) -> tuple[Network, ...]:
 def _validate_host_port(value: str) -> str:
     host, colon, port = value.lower().partition(":")
     is_port = not colon or (port.isascii() and port.isdecimal() and 0 < int(port) < 65_536)
-    if value and not (_HOST.fullmatch(host) and is_port):
+    if value and not (_HOST_PATTERN.fullmatch(host) and is_port):
         raise ValueError('is not a host name with a port: write "sbc.example.com:5061"')
     return value.lower()
 

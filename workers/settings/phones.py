@@ -104,11 +104,11 @@ class NatSettings(Section):
     """
 
 
-_PLAIN_TEXT = re.compile(r"[^\x00-\x1f\x7f\"\\]*")
+_REALM_PATTERN = re.compile(r"[^\x00-\x1f\x7f\"\\]*")
 
 
 def _validate_realm(value: str) -> str:
-    if not _PLAIN_TEXT.fullmatch(value):
+    if not _REALM_PATTERN.fullmatch(value):
         raise ValueError("must not contain quotes, backslashes or control characters")
     return value
 

@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from proxy.core.context import ReplyHandler
 
 # Reference count of an idle handler: the `RoutingScript`, its namespace and getrefcount's argument.
-_IDLE_REFERENCES: Final = 3
+_IDLE_HANDLER_REFCOUNT: Final = 3
 # As in proxy/api/public/decorators.py, which the supervisor must not import.
-_REGISTRATIONS: Final = "__sipherd_handlers__"
+_HANDLER_LIST_GLOBAL: Final = "__sipherd_handlers__"
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,23 +82,23 @@ class RoutingScript:
     @property
     def may_rewrite_from_header(self) -> bool:
         """True if the script may rewrite the From header with `change_from`."""
-        return self._uses_any("change_from")
+        return self._uses_any_method("change_from")
 
     @property
     def uses_topology_hiding(self) -> bool:
         """True if the script may use topology hiding or B2BUA mode."""
         if self.handlers is not None:
-            return self._uses_any("hide_topology", "b2bua")
-        return self._uses_any("hide", "stand_between")
+            return self._uses_any_method("hide_topology", "b2bua")
+        return self._uses_any_method("hide", "stand_between")
 
     @property
     def uses_transfers(self) -> bool:
         """True if the script may transfer or park calls, or use `on_hang_up`."""
         if self.handlers is not None:  # the server carries out transfers by default
             return self.handlers.handles_calls
-        return self._uses_any("transfer", "park", "on_hang_up")
+        return self._uses_any_method("transfer", "park", "on_hang_up")
 
-    def _uses_any(self, *methods: str) -> bool:
+    def _uses_any_method(self, *methods: str) -> bool:
         return not self.used_names.isdisjoint(methods)
 
     def run_self_test(self) -> None:
@@ -126,7 +126,7 @@ class RoutingScript:
         script must be freed explicitly because its functions and namespace form a reference cycle,
         and workers run without the cycle collector.
         """
-        if sys.getrefcount(self.on_request) > _IDLE_REFERENCES:
+        if sys.getrefcount(self.on_request) > _IDLE_HANDLER_REFCOUNT:
             return False
         self.namespace.clear()
         return True
@@ -179,11 +179,11 @@ def run_script(
         sys.modules.pop(module.__name__, None)
     used_names = collect_used_names(whole, namespace)
     modules = (namespace, *find_local_modules(namespace).values())
-    registrations = [each for names in modules for each in _registrations_in(names)]
+    registrations = [each for names in modules for each in _registered_handlers(names)]
     if registrations:
         script = _decorated_script(path, namespace, used_names, registrations)
     else:
-        script = _first_api_script(path, namespace, used_names)
+        script = _script_with_named_handlers(path, namespace, used_names)
     if len(script.periodic_tasks) > MAX_SCRIPT_TIMERS:
         raise ConfigError(
             [f"{path}: more than {MAX_SCRIPT_TIMERS} functions are decorated with @every."]
@@ -198,8 +198,8 @@ def _error_location(error: BaseException, path: Path) -> str:
     return f"{path}:{lines[-1]}" if lines else str(path)
 
 
-def _registrations_in(namespace: dict[str, object]) -> list[Any]:
-    return cast("list[Any]", namespace.get(_REGISTRATIONS, []))
+def _registered_handlers(namespace: dict[str, object]) -> list[Any]:
+    return cast("list[Any]", namespace.get(_HANDLER_LIST_GLOBAL, []))
 
 
 def _decorated_script(
@@ -236,10 +236,10 @@ def _undecorated_handler_error(path: Path, name: str, function: Any) -> ConfigEr
     )
 
 
-def _first_api_script(
+def _script_with_named_handlers(
     path: Path, namespace: dict[str, object], used_names: frozenset[str]
 ) -> RoutingScript:
-    """Return a script whose handlers are found by their names."""
+    """Return a script in the original policy API, whose handlers are found by function name."""
     handler = namespace.get("on_request")
     if not inspect.iscoroutinefunction(handler):
         raise ConfigError(

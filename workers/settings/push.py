@@ -20,26 +20,26 @@ APNS_PROVIDERS: Final = ("apns", "apns.dev")  # `pn-provider` values
 FCM_PROVIDERS: Final = ("fcm",)
 APPLE_KEY_FILE_NAME: Final = re.compile(r"AuthKey_(\w+)\.p8")
 
-_URL = re.compile(r"https?://[!-~]+")
-_SERVICE = re.compile(r"[a-z0-9.-]+")
-_TEAM = re.compile(r"[A-Z0-9]{10}")
+_HTTP_URL_PATTERN = re.compile(r"https?://[!-~]+")
+_PN_PROVIDER_PATTERN = re.compile(r"[a-z0-9.-]+")
+_APPLE_TEAM_ID_PATTERN = re.compile(r"[A-Z0-9]{10}")
 
 
 def validate_http_url(value: str) -> str:
     """Validate an http(s) URL. An empty string is allowed."""
-    if value and not _URL.fullmatch(value):
+    if value and not _HTTP_URL_PATTERN.fullmatch(value):
         raise ValueError("must begin with http:// or https://")
     return value
 
 
 def _validate_provider(value: str) -> str:
-    if not _SERVICE.fullmatch(value):
+    if not _PN_PROVIDER_PATTERN.fullmatch(value):
         raise ValueError("must be a pn-provider in lower case, such as apns")
     return value
 
 
 def _validate_team_id(value: str) -> str:
-    if value and not _TEAM.fullmatch(value):
+    if value and not _APPLE_TEAM_ID_PATTERN.fullmatch(value):
         raise ValueError("is not an Apple team ID, which has 10 upper-case letters and digits")
     return value
 

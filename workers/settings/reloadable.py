@@ -8,11 +8,11 @@ from workers.settings.declaration import RELOADABLE
 from workers.settings.sections import Config
 from workers.settings.value_types import Section
 
-_CANNOT_CHANGE: Final = (
+_RESTART_REQUIRED_TEXT: Final = (
     "cannot be changed while the server is running: restart it, or restore the old value"
 )
 
-TABLES: Final = "tables"  # each table has a file whose size depends on its capacity
+TABLES_SECTION: Final = "tables"  # each table has a file whose size depends on its capacity
 
 # All other settings require a restart, because they determine files, sockets or processes.
 RELOADABLE_SETTINGS: Final[dict[str, frozenset[str]]] = {
@@ -38,7 +38,7 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
     # a reload can replace the authorities, but cannot start or stop the lookups process for them
     if not config.uses_http_client:
         found["stir"]["authorities"] = config.stir.authorities is not None
-    return {**found, TABLES: {name: each.capacity for name, each in config.tables.items()}}
+    return {**found, TABLES_SECTION: {name: each.capacity for name, each in config.tables.items()}}
 
 
 def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
@@ -48,12 +48,12 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
     version.
     """
     now = restart_only_settings(config)
-    tables = now.pop(TABLES)
-    before = old.get(TABLES, tables)  # version 0.1.0 has no tables
+    tables = now.pop(TABLES_SECTION)
+    before = old.get(TABLES_SECTION, tables)  # version 0.1.0 has no tables
     names = sorted(tables.keys() | before.keys())
     found = [name for name in names if tables.get(name) != before.get(name)]
-    return [f"[{TABLES}.{name}] {_CANNOT_CHANGE}" for name in found] + [
-        f"[{section}] {name} {_CANNOT_CHANGE}"
+    return [f"[{TABLES_SECTION}.{name}] {_RESTART_REQUIRED_TEXT}" for name in found] + [
+        f"[{section}] {name} {_RESTART_REQUIRED_TEXT}"
         for section, values in now.items()
         for name, value in values.items()
         if name in old.get(section, {})
@@ -61,22 +61,24 @@ def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> l
     ]
 
 
-def _value_changed(old: Any, new: Any, typed: Any) -> bool:
-    """Return True if a setting changed. `typed` is the new value before serialization.
+def _value_changed(old: Any, new: Any, new_unserialized: Any) -> bool:
+    """Return True if a setting changed. `new_unserialized` is the new value before serialization.
 
     A field that only one version knows is ignored, but an added or removed table key counts as a
     change.
     """
     if old is None:
         return new is not None
-    if isinstance(new, dict) and not isinstance(typed, dict):
+    if isinstance(new, dict) and not isinstance(new_unserialized, dict):
         known = old.keys() & new.keys()
-        return any(_value_changed(old[name], new[name], getattr(typed, name)) for name in known)
-    if isinstance(typed, dict):
-        pairs = zip(new.items(), typed.values(), strict=True)
+        return any(
+            _value_changed(old[name], new[name], getattr(new_unserialized, name)) for name in known
+        )
+    if isinstance(new_unserialized, dict):
+        pairs = zip(new.items(), new_unserialized.values(), strict=True)
         return old.keys() != new.keys() or any(_value_changed(old[k], v, t) for (k, v), t in pairs)
-    if isinstance(typed, tuple) and isinstance(new, list):
-        return len(old) != len(new) or any(map(_value_changed, old, new, typed))
+    if isinstance(new_unserialized, tuple) and isinstance(new, list):
+        return len(old) != len(new) or any(map(_value_changed, old, new, new_unserialized))
     return bool(old != new)
 
 

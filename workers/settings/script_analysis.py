@@ -56,10 +56,12 @@ class ScriptAnalysis:
     """
 
     def __init__(self, script: RoutingScript, path: Path) -> None:
-        self.uses_first_api = script.handlers is None
+        self.uses_named_handlers = script.handlers is None
         registrations = () if script.handlers is None else script.handlers.registrations
         # the decorator of each handler, by the file and line at which its definition starts
-        self._decorators = {_start_of(each.function): each.kind for each in registrations}
+        self._decorators = {
+            _definition_location(each.function): each.kind for each in registrations
+        }
         self.request_handlers: list[FunctionNode] = []  # those with @sipherd.on_request
         self.sources = [ParsedSource(path, ast.parse(read_script_source(path)), script.namespace)]
         for file, names in find_local_modules(script.namespace).items():
@@ -80,7 +82,7 @@ class ScriptAnalysis:
         # reads of each function's variables
         self.variable_reads: dict[tuple[ast.AST, str], list[ast.Name]] = {}
         self.generators: set[ast.AST | None] = set()
-        self.last_await: dict[ast.AST, int] = {}  # line of each function's last await
+        self.last_await_line: dict[ast.AST, int] = {}  # line of each function's last await
         for text in self.sources:
             self._source_by_tree[text.tree] = text
             for node in ast.walk(text.tree):
@@ -96,8 +98,8 @@ class ScriptAnalysis:
                     self.generators.add(self.enclosing_function(node))
                 elif isinstance(node, ast.Await):
                     for function in self.enclosing_scopes(node):
-                        last = max(node.lineno, self.last_await.get(function, 0))
-                        self.last_await[function] = last
+                        last = max(node.lineno, self.last_await_line.get(function, 0))
+                        self.last_await_line[function] = last
                 elif isinstance(node, ast.Global | ast.Nonlocal):
                     self._local_names.get(self.enclosing_function(node), set()).difference_update(
                         node.names
@@ -116,17 +118,17 @@ class ScriptAnalysis:
             if told := self._propagate_types(waiting.pop()):
                 waiting += inside.get(told, ())
 
-    def _index_node(self, node: ast.AST, text: ParsedSource) -> None:
+    def _index_node(self, node: ast.AST, source: ParsedSource) -> None:
         if isinstance(node, ast.Call):
             self.calls.append(node)
         elif isinstance(node, FunctionNode):
             first = min([node.lineno, *(each.lineno for each in node.decorator_list)])
-            self._functions[str(text.path), first] = node
-            is_handler = text is self.sources[0] and node in text.tree.body
-            decorator = self._decorators.get((str(text.path), first), "")
+            self._functions[str(source.path), first] = node
+            is_handler = source is self.sources[0] and node in source.tree.body
+            decorator = self._decorators.get((str(source.path), first), "")
             if decorator == "on_request":
                 self.request_handlers.append(node)
-            if self.uses_first_api:
+            if self.uses_named_handlers:
                 self.parameter_types[node] = _declared_parameter_types(node, is_handler)
             else:
                 self.parameter_types[node] = _public_parameter_types(node, decorator)
@@ -307,7 +309,7 @@ class ScriptAnalysis:
         return "classmethod" in marks or not is_class or ast.unparse(called.value) == "self"
 
 
-def _start_of(function: Callable[..., object]) -> tuple[str, int]:
+def _definition_location(function: Callable[..., object]) -> tuple[str, int]:
     code = inspect.unwrap(function).__code__
     return code.co_filename, code.co_firstlineno
 
@@ -331,10 +333,10 @@ def _is_every_decorator(decorator: ast.expr) -> bool:
     return isinstance(decorator, ast.Call) and ast.unparse(decorator.func).endswith("every")
 
 
-def _declared_parameter_types(function: FunctionNode, is_top: bool) -> dict[str, type]:
+def _declared_parameter_types(function: FunctionNode, is_top_level: bool) -> dict[str, type]:
     """Return a function's API parameter types, by position in a handler or by annotation."""
     arguments = [*function.args.posonlyargs, *function.args.args]
-    if is_top and function.name in HANDLER_PARAMETER_TYPES:
+    if is_top_level and function.name in HANDLER_PARAMETER_TYPES:
         kinds = HANDLER_PARAMETER_TYPES[function.name]
         given = zip(arguments, kinds, strict=False)
         return {each.arg: kind for each, kind in given if kind is not bytes}

@@ -37,20 +37,24 @@ BLOCKING_CALL_ADVICE: Final = {  # advice by (package, function name)
 }
 
 
-def blocking_call_warnings(calls: ScriptAnalysis, call: ast.Call) -> Iterator[tuple[ast.expr, str]]:
+def blocking_call_warnings(
+    analysis: ScriptAnalysis, call: ast.Call
+) -> Iterator[tuple[ast.expr, str]]:
     """Yield a warning with an alternative if a call in a handler blocks or awaits asyncio."""
-    function = calls.enclosing_function(call)
-    if not isinstance(function, ast.AsyncFunctionDef) and not calls.parameter_types.get(function):
+    function = analysis.enclosing_function(call)
+    if not isinstance(function, ast.AsyncFunctionDef) and not analysis.parameter_types.get(
+        function
+    ):
         return
-    called, name = calls.static_value(call.func), ast.unparse(call.func)
+    called, name = analysis.static_value(call.func), ast.unparse(call.func)
     package = defining_module_name(called).partition(".")[0].removeprefix("_")
     sleep = f"write `await request.sleep({', '.join(map(ast.unparse, call.args))})`"
-    if package == "asyncio" and isinstance(calls.parent_node(call), ast.Await):
+    if package == "asyncio" and isinstance(analysis.parent_node(call), ast.Await):
         how = sleep if name.endswith("sleep") else "await only the request's methods"
         yield call, f"policies do not run under asyncio, so {name}() never returns: {how}"
         return
     how = BLOCKING_CALL_ADVICE.get((package, getattr(called, "__name__", "")), "")
-    if called is time.sleep and [*map(calls.static_value, call.args)] != [0]:
+    if called is time.sleep and [*map(analysis.static_value, call.args)] != [0]:
         how = sleep
     if how:
         yield call, f"{name}() blocks all calls of this worker: {how}"

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.errors import ConfigError
-from proxy.features.lookups.sql_query import Value, encode_sql_query, encode_sql_write
-from workers.runtime.gateways import ROUTING, SINGLE_SET_TABLES
+from proxy.features.lookups.sql_query import SqlParameterValue, encode_sql_query, encode_sql_write
+from workers.runtime.gateways import DR_GATEWAYS_TABLE, SINGLE_SET_TABLES
 from workers.settings.policy_script import RoutingScript, compile_script
 from workers.settings.script_analysis import (
     HANDLER_PARAMETER_NAMES,
@@ -43,7 +43,7 @@ OPTIONAL_AWAIT_METHODS: Final = {"http_post", "relay", "send_request", "sql_exec
 # used by tests that drive a coroutine manually
 COROUTINE_METHODS: Final = {"__await__", "close", "send", "throw"}
 # the method that changes a read-only property
-CHANGED_BY: Final = {
+SETTER_BY_PROPERTY: Final = {
     "uri": "change_uri",
     "from_uri": "change_from",
     "from_name": "change_from",
@@ -106,8 +106,8 @@ def reject_missing_awaits(code: bytes, script: RoutingScript, path: Path) -> Non
         raise ConfigError(found)
 
 
-def _format_errors(found: list[LintError] | Iterator[LintError]) -> list[str]:
-    return [f"{path}:{line}: {sentence}" for path, line, sentence in sorted(set(found))]
+def _format_errors(errors: list[LintError] | Iterator[LintError]) -> list[str]:
+    return [f"{path}:{line}: {sentence}" for path, line, sentence in sorted(set(errors))]
 
 
 def _wrong_handler_signatures(script: RoutingScript, path: Path) -> Iterator[LintError]:
@@ -160,58 +160,65 @@ def _undefined_names(
 # -- Unknown attributes and arguments -------------------------------------------------------------
 
 
-def _unknown_attributes(calls: ScriptAnalysis) -> Iterator[LintError]:
-    nodes = [node for text in calls.sources for node in ast.walk(text.tree)]
+def _unknown_attributes(analysis: ScriptAnalysis) -> Iterator[LintError]:
+    nodes = [node for text in analysis.sources for node in ast.walk(text.tree)]
     attributes = [each for each in nodes if isinstance(each, ast.Attribute)]
     # Attributes that the script assigns, or names in a string, may exist.
     own = {each.attr for each in attributes if _is_assigned(each)}
     own |= {str(each.value) for each in nodes if isinstance(each, ast.Constant)}
     for each in attributes:
-        kind = calls.infer_expression_type(each.value)
+        kind = analysis.infer_expression_type(each.value)
         if kind is None or each.attr in own:
             continue
         known = {*dir(kind), *read_class_members(kind)}
         if each.attr not in known and not issubclass(kind, Enum):
-            is_given = calls.infer_api_class(each.value) is not None
+            is_given = analysis.infer_api_class(each.value) is not None
             owner = f"a {kind.__name__.lower()}" if is_given else f"`{ast.unparse(each.value)}`"
             what = f"{owner} has no attribute `{each.attr}`{_did_you_mean(each.attr, known)}."
-            yield LintError(calls.source_file_of_node(each).path, each.lineno, what)
+            yield LintError(analysis.source_file_of_node(each).path, each.lineno, what)
 
 
-def _assigned_properties(calls: ScriptAnalysis) -> Iterator[LintError]:
+def _assigned_properties(analysis: ScriptAnalysis) -> Iterator[LintError]:
     """Yield an error for each assignment to a read-only property of the policy API."""
-    for node in (node for text in calls.sources for node in ast.walk(text.tree)):
+    for node in (node for text in analysis.sources for node in ast.walk(text.tree)):
         if isinstance(node, ast.Attribute) and _is_assigned(node):
-            member = calls.resolve_api_member(node)
+            member = analysis.resolve_api_member(node)
             if member is not None and member.is_read_only:
-                advice = f": use {CHANGED_BY[name]}()" if (name := _changed_part(node)) else ""
+                advice = (
+                    f": use {SETTER_BY_PROPERTY[name]}()"
+                    if (name := _property_with_setter(node))
+                    else ""
+                )
                 what = f"`{ast.unparse(node)}` is read-only{advice}."
-                yield LintError(calls.source_file_of_node(node).path, node.lineno, what)
+                yield LintError(analysis.source_file_of_node(node).path, node.lineno, what)
 
 
-def _changed_part(node: ast.Attribute) -> str:
-    """Return the first name in an attribute chain that a method can change, or ""."""
-    return next((name for name in ast.unparse(node).split(".") if name in CHANGED_BY), "")
+def _property_with_setter(node: ast.Attribute) -> str:
+    """Return the first name in an attribute chain such as `a.b.c` that has a setter method.
+
+    Return "" if there is none.
+    """
+    return next((name for name in ast.unparse(node).split(".") if name in SETTER_BY_PROPERTY), "")
 
 
 def _is_assigned(node: ast.Attribute) -> bool:
     return isinstance(node.ctx, ast.Store)
 
 
-def _wrong_calls(calls: ScriptAnalysis) -> Iterator[LintError]:
+def _wrong_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
     """Yield errors for policy API calls with wrong arguments or a needless `await`."""
-    for call in calls.calls:
+    for call in analysis.calls:
         if not isinstance(call.func, ast.Attribute):
             continue
-        owner = calls.infer_api_class(call.func.value)
+        owner = analysis.infer_api_class(call.func.value)
         member = None if owner is None else read_class_members(owner).get(call.func.attr)
         if member is None or member.signature is None:
             continue
         signature = member.signature
         is_done = not member.is_awaitable and call.func.attr not in OPTIONAL_AWAIT_METHODS
-        if is_done and isinstance(calls.parent_node(call), ast.Await):
+        if is_done and isinstance(analysis.parent_node(call), ast.Await):
             what = f"`{call.func.attr}` is not awaitable: remove `await`."
-            yield LintError(calls.source_file_of_node(call).path, call.lineno, what)
+            yield LintError(analysis.source_file_of_node(call).path, call.lineno, what)
         names = {each.arg for each in call.keywords}
         if None in names or any(map(is_starred_argument, call.args)):
             continue
@@ -223,7 +230,7 @@ def _wrong_calls(calls: ScriptAnalysis) -> Iterator[LintError]:
             wrong = f"has no parameter `{odd}`{_did_you_mean(odd, takes)}" if odd else f"is {error}"
             what = f"`{call.func.attr}` {wrong}."
             yield LintError(
-                calls.source_file_of_node(call).path,
+                analysis.source_file_of_node(call).path,
                 call.lineno,
                 what.replace("is too", "gets too"),
             )
@@ -232,29 +239,29 @@ def _wrong_calls(calls: ScriptAnalysis) -> Iterator[LintError]:
 # -- Missing await --------------------------------------------------------------------------------
 
 
-def _missing_awaits(calls: ScriptAnalysis) -> Iterator[LintError]:
+def _missing_awaits(analysis: ScriptAnalysis) -> Iterator[LintError]:
     """Yield an error for each awaitable that is never awaited."""
-    givers = _awaitable_wrappers(calls)
-    for call in calls.calls:
-        wanted = _awaitable_call_name(calls, call, givers)
+    givers = _awaitable_wrappers(analysis)
+    for call in analysis.calls:
+        wanted = _awaitable_call_name(analysis, call, givers)
         if wanted and _is_await_missing(
-            calls, call, await_optional=wanted in OPTIONAL_AWAIT_METHODS
+            analysis, call, await_optional=wanted in OPTIONAL_AWAIT_METHODS
         ):
             name = ast.unparse(call.func)
-            inside = isinstance(calls.enclosing_function(call), ast.AsyncFunctionDef)
+            inside = isinstance(analysis.enclosing_function(call), ast.AsyncFunctionDef)
             where = "" if inside else " in an `async def`"
             what = f"{name}() is never awaited: write `await {name}(...)`{where}."
-            yield LintError(calls.source_file_of_node(call).path, call.lineno, what)
+            yield LintError(analysis.source_file_of_node(call).path, call.lineno, what)
 
 
-def _awaitable_wrappers(calls: ScriptAnalysis) -> set[ast.AST]:
+def _awaitable_wrappers(analysis: ScriptAnalysis) -> set[ast.AST]:
     """Return the non-async functions that return an awaitable."""
     found: set[ast.AST] = set()
-    passed_on = {call: by for call in calls.calls if (by := _returning_function(calls, call))}
-    waiting = [by for call, by in passed_on.items() if _awaitable_call_name(calls, call, found)]
+    passed_on = {call: by for call in analysis.calls if (by := _returning_function(analysis, call))}
+    waiting = [by for call, by in passed_on.items() if _awaitable_call_name(analysis, call, found)]
     callers: dict[ast.AST | None, list[ast.AST]] = {}
     for call, by in passed_on.items():
-        callers.setdefault(calls.resolve_called_function(call), []).append(by)
+        callers.setdefault(analysis.resolve_called_function(call), []).append(by)
     while waiting:
         function = waiting.pop()
         if function not in found:
@@ -263,35 +270,39 @@ def _awaitable_wrappers(calls: ScriptAnalysis) -> set[ast.AST]:
     return found
 
 
-def _is_server(calls: ScriptAnalysis, node: ast.expr) -> bool:
+def _is_server(analysis: ScriptAnalysis, node: ast.expr) -> bool:
     """Return True if an expression is certainly a `Server` or a `Request`."""
-    return calls.infer_api_class(node) in SERVER_CLASSES
+    return analysis.infer_api_class(node) in SERVER_CLASSES
 
 
-def _awaitable_call_name(calls: ScriptAnalysis, call: ast.Call, givers: set[ast.AST]) -> str:
+def _awaitable_call_name(analysis: ScriptAnalysis, call: ast.Call, wrappers: set[ast.AST]) -> str:
     """Return the name of the called function if it returns an awaitable, otherwise ""."""
     function = call.func
-    if isinstance(function, ast.Attribute) and _is_server(calls, function.value):
-        member = calls.resolve_api_member(function)
+    if isinstance(function, ast.Attribute) and _is_server(analysis, function.value):
+        member = analysis.resolve_api_member(function)
         is_wanted = function.attr in OPTIONAL_AWAIT_METHODS or (
             member is not None and member.is_awaitable
         )
         return function.attr if is_wanted else ""
-    called = calls.resolve_called_function(call)
+    called = analysis.resolve_called_function(call)
     is_async = isinstance(called, ast.AsyncFunctionDef)
-    if called in calls.generators:
+    if called in analysis.generators:
         return ""  # a generator is iterated with `async for`, not awaited
-    if is_async or called in givers or inspect.iscoroutinefunction(calls.static_value(function)):
+    if (
+        is_async
+        or called in wrappers
+        or inspect.iscoroutinefunction(analysis.static_value(function))
+    ):
         return ast.unparse(function)
     return ""
 
 
-def _returning_function(calls: ScriptAnalysis, call: ast.Call) -> ast.AST | None:
+def _returning_function(analysis: ScriptAnalysis, call: ast.Call) -> ast.AST | None:
     """Return the non-async function that directly returns this call's result, or None."""
     node: ast.AST = call
-    for above in calls.ancestor_nodes(call):
+    for above in analysis.ancestor_nodes(call):
         if isinstance(above, ast.Return):
-            function = calls.enclosing_function(above)
+            function = analysis.enclosing_function(above)
             return function if isinstance(function, ast.FunctionDef) else None
         if not _propagates_value(above, node):
             return None
@@ -299,50 +310,50 @@ def _returning_function(calls: ScriptAnalysis, call: ast.Call) -> ast.AST | None
     return None
 
 
-def _propagates_value(node: ast.AST, part: ast.AST) -> bool:
-    """Return True if the value of `part` can become the value of its parent `node`."""
+def _propagates_value(node: ast.AST, child: ast.AST) -> bool:
+    """Return True if the value of `child` can become the value of its parent `node`."""
     if isinstance(node, ast.IfExp):
-        return part is not node.test
+        return child is not node.test
     return isinstance(node, ast.NamedExpr) or (
-        isinstance(node, ast.BoolOp) and part is node.values[-1]
+        isinstance(node, ast.BoolOp) and child is node.values[-1]
     )
 
 
-def _is_await_missing(calls: ScriptAnalysis, node: ast.AST, await_optional: bool) -> bool:
+def _is_await_missing(analysis: ScriptAnalysis, node: ast.AST, await_optional: bool) -> bool:
     """Return True if an awaitable is discarded, or used as if it were its result."""
-    above = calls.parent_node(node)
+    above = analysis.parent_node(node)
     while above is not None and _propagates_value(above, node):
-        node, above = above, calls.parent_node(above)
+        node, above = above, analysis.parent_node(above)
     if isinstance(above, ast.Expr):
         return not await_optional
     # the caller of an async function would get the awaitable, not its result
     if isinstance(above, ast.Return):
-        within = isinstance(calls.enclosing_function(above), ast.AsyncFunctionDef)
+        within = isinstance(analysis.enclosing_function(above), ast.AsyncFunctionDef)
         return within and not await_optional
     if isinstance(above, ast.Assign | ast.AnnAssign):
         target = above.target if isinstance(above, ast.AnnAssign) else above.targets[0]
-        return isinstance(target, ast.Name) and _is_never_awaited(calls, target, await_optional)
+        return isinstance(target, ast.Name) and _is_never_awaited(analysis, target, await_optional)
     return _consumes_value(above, node)
 
 
-def _is_never_awaited(calls: ScriptAnalysis, target: ast.Name, await_optional: bool) -> bool:
+def _is_never_awaited(analysis: ScriptAnalysis, target: ast.Name, await_optional: bool) -> bool:
     """Return True if an awaitable in a variable is unused, or used without being awaited."""
-    function = calls.enclosing_function(target)
-    uses = calls.variable_reads.get((calls.defining_scope(target), target.id), [])
-    if any(isinstance(above, ast.Await) for use in uses for above in calls.ancestor_nodes(use)):
+    function = analysis.enclosing_function(target)
+    uses = analysis.variable_reads.get((analysis.defining_scope(target), target.id), [])
+    if any(isinstance(above, ast.Await) for use in uses for above in analysis.ancestor_nodes(use)):
         return False
-    if any(_consumes_value(calls.parent_node(use), use) for use in uses):
+    if any(_consumes_value(analysis.parent_node(use), use) for use in uses):
         # The result of `relay` may be read after the script has awaited something else.
-        return not await_optional or calls.last_await.get(function, 0) <= target.lineno
+        return not await_optional or analysis.last_await_line.get(function, 0) <= target.lineno
     return not uses and not await_optional
 
 
-def _consumes_value(node: ast.AST | None, part: ast.AST) -> bool:
-    """Return True if `node` uses the value of `part` rather than passing it on."""
+def _consumes_value(node: ast.AST | None, child: ast.AST) -> bool:
+    """Return True if `node` uses the value of `child` rather than passing it on."""
     if isinstance(node, ast.Attribute):
         return node.attr not in COROUTINE_METHODS
     if isinstance(node, ast.Subscript | ast.For | ast.comprehension):
-        return part is not getattr(node, "slice", None)
+        return child is not getattr(node, "slice", None)
     looks = ast.Compare | ast.UnaryOp | ast.BinOp | ast.BoolOp | ast.FormattedValue
     return isinstance(node, looks | ast.If | ast.IfExp | ast.While | ast.Assert | ast.Match)
 
@@ -350,28 +361,30 @@ def _consumes_value(node: ast.AST | None, part: ast.AST) -> bool:
 # -- Missing configuration ------------------------------------------------------------------------
 
 
-def _missing_settings(calls: ScriptAnalysis, config: Config) -> Iterator[LintError]:
+def _missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator[LintError]:
     """Yield an error for each API call that needs something the configuration lacks."""
-    nodes = (node for text in calls.sources for node in ast.walk(text.tree))
+    nodes = (node for text in analysis.sources for node in ast.walk(text.tree))
     named = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
-    for call in calls.calls:
-        if not isinstance(call.func, ast.Attribute) or not _is_server(calls, call.func.value):
+    for call in analysis.calls:
+        if not isinstance(call.func, ast.Attribute) or not _is_server(analysis, call.func.value):
             continue
         name = call.func.attr
         if name not in CONFIG_CHECKS or any(each.arg is None for each in call.keywords):
             continue
         if name == "authorize" and "must_authenticate" in named:
             continue  # the script checks whether [auth] is enabled
-        member = calls.resolve_api_member(call.func)
+        member = analysis.resolve_api_member(call.func)
         if member is None or member.signature is None:  # reported as an unknown attribute
             continue
         takes = member.signature.parameters
         given = dict(zip(takes, call.args, strict=False))
         given |= {str(each.arg): each.value for each in call.keywords}
         if what := CONFIG_CHECKS[name](
-            {key: calls.static_value(each) for key, each in given.items()}, config
+            {key: analysis.static_value(each) for key, each in given.items()}, config
         ):
-            yield LintError(calls.source_file_of_node(call).path, call.lineno, f"{name}(): {what}.")
+            yield LintError(
+                analysis.source_file_of_node(call).path, call.lineno, f"{name}(): {what}."
+            )
 
 
 def script_config_warnings(script: RoutingScript, path: Path, config: Config) -> Iterator[str]:
@@ -380,7 +393,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
     danger = (
         "forwards a request with a forged To tag to any host. Relay in-dialog requests only "
         "if `request.came_by_our_route` is true"
-        if calls.uses_first_api
+        if calls.uses_named_handlers
         else "forwards any sender's request to the host in its Request-URI. Authenticate the "
         "sender first, or pass targets"
     )
@@ -428,8 +441,8 @@ def _as_str(value: object) -> str:
     return value if isinstance(value, str) else ""
 
 
-def _check_gateway_set(given: CallArguments, config: Config) -> str:
-    name = _as_str(given.get("gateways"))
+def _check_gateway_set(arguments: CallArguments, config: Config) -> str:
+    name = _as_str(arguments.get("gateways"))
     tables = {
         title
         for title, each in config.gateways.items()
@@ -441,43 +454,47 @@ def _check_gateway_set(given: CallArguments, config: Config) -> str:
     return f"there is no [gateways.{name}]{_did_you_mean(name, names)}"
 
 
-def _check_routing_table(given: CallArguments, config: Config) -> str:
+def _check_routing_table(arguments: CallArguments, config: Config) -> str:
     tables = {each.table for each in config.gateways.values()}
-    return "" if ROUTING in tables else f'no [gateways.NAME] section has table = "{ROUTING}"'
+    return (
+        ""
+        if DR_GATEWAYS_TABLE in tables
+        else f'no [gateways.NAME] section has table = "{DR_GATEWAYS_TABLE}"'
+    )
 
 
-def _check_auth_enabled(given: CallArguments, config: Config) -> str:
+def _check_auth_enabled(arguments: CallArguments, config: Config) -> str:
     return "" if config.auth.enabled else "[auth] is not enabled"
 
 
-def _check_dialogs_enabled(given: CallArguments, config: Config) -> str:
+def _check_dialogs_enabled(arguments: CallArguments, config: Config) -> str:
     return "" if config.dialog.enabled else "[dialog] is not enabled"
 
 
-def _check_profile(given: CallArguments, config: Config) -> str:
-    name, dialog = _as_str(given.get("name")), config.dialog
+def _check_profile(arguments: CallArguments, config: Config) -> str:
+    name, dialog = _as_str(arguments.get("name")), config.dialog
     names = {*dialog.profiles, *dialog.profiles_no_value}
     if not dialog.enabled or not name or name in names or name.encode() in BUILTIN_PROFILES:
-        return _check_dialogs_enabled(given, config)
+        return _check_dialogs_enabled(arguments, config)
     return f"[dialog] does not declare the profile {name}{_did_you_mean(name, names)}"
 
 
-def _check_profile_value(given: CallArguments, config: Config) -> str:
-    needs = _as_str(given.get("name")) in config.dialog.profiles and "value" not in given
-    return "the profile needs a value" if needs else _check_profile(given, config)
+def _check_profile_value(arguments: CallArguments, config: Config) -> str:
+    needs = _as_str(arguments.get("name")) in config.dialog.profiles and "value" not in arguments
+    return "the profile needs a value" if needs else _check_profile(arguments, config)
 
 
-def _check_pipe(given: CallArguments, config: Config) -> str:
-    name, names = _as_str(given.get("name")), {each.name for each in config.ratelimit.pipes}
-    if not name or name in names or "limit" in given:
+def _check_pipe(arguments: CallArguments, config: Config) -> str:
+    name, names = _as_str(arguments.get("name")), {each.name for each in config.ratelimit.pipes}
+    if not name or name in names or "limit" in arguments:
         return ""
     return (
         f"{name} is not declared in [ratelimit] pipes and has no limit{_did_you_mean(name, names)}"
     )
 
 
-def _check_table(given: CallArguments, config: Config) -> str:
-    name, names = _as_str(given.get("name")), set(config.tables)
+def _check_table(arguments: CallArguments, config: Config) -> str:
+    name, names = _as_str(arguments.get("name")), set(config.tables)
     return (
         f"there is no [tables.{name}]{_did_you_mean(name, names)}"
         if name and name not in names
@@ -485,42 +502,42 @@ def _check_table(given: CallArguments, config: Config) -> str:
     )
 
 
-def _check_flood_enabled(given: CallArguments, config: Config) -> str:
+def _check_flood_enabled(arguments: CallArguments, config: Config) -> str:
     return "" if config.flood.can_ban else "[flood] is not enabled"
 
 
-def _check_counter(given: CallArguments, config: Config) -> str:
-    name, names = _as_str(given.get("name")), set(config.metrics.counters)
+def _check_counter(arguments: CallArguments, config: Config) -> str:
+    name, names = _as_str(arguments.get("name")), set(config.metrics.counters)
     if not name or name in names:
         return ""
     return f"[metrics] counters does not list {name}{_did_you_mean(name, names)}"
 
 
-def _check_stir_key(given: CallArguments, config: Config) -> str:
+def _check_stir_key(arguments: CallArguments, config: Config) -> str:
     return "" if config.stir.key else "[stir] key is not set"
 
 
-def _check_stir_authorities(given: CallArguments, config: Config) -> str:
+def _check_stir_authorities(arguments: CallArguments, config: Config) -> str:
     return "" if config.stir.authorities else "[stir] authorities is not set"
 
 
-def _check_lookups_enabled(given: CallArguments, config: Config) -> str:
+def _check_lookups_enabled(arguments: CallArguments, config: Config) -> str:
     return "" if config.needs_lookup_process else "[lookups] is not enabled"
 
 
-def _check_sql_query(given: CallArguments, config: Config) -> str:
-    return _check_sql_statement(given, encode_sql_query)
+def _check_sql_query(arguments: CallArguments, config: Config) -> str:
+    return _check_sql_statement(arguments, encode_sql_query)
 
 
-def _check_sql_execute(given: CallArguments, config: Config) -> str:
-    return _check_sql_statement(given, encode_sql_write)
+def _check_sql_execute(arguments: CallArguments, config: Config) -> str:
+    return _check_sql_statement(arguments, encode_sql_write)
 
 
 def _check_sql_statement(
-    given: CallArguments, encode: Callable[[str, dict[str, Value], float], object]
+    arguments: CallArguments, encode: Callable[[str, dict[str, SqlParameterValue], float], object]
 ) -> str:
-    statement = _as_str(given.get("statement"))
-    values: dict[str, Value] = dict.fromkeys(set(given) - {"statement", "timeout"})
+    statement = _as_str(arguments.get("statement"))
+    values: dict[str, SqlParameterValue] = dict.fromkeys(set(arguments) - {"statement", "timeout"})
     try:
         if statement:
             encode(statement, values, 1.0)

@@ -18,7 +18,7 @@ from typing import Any, Final
 from workers.settings.script_analysis import REQUEST_CLASSES, ScriptAnalysis
 from workers.settings.script_types import FunctionNode
 
-_UNKNOWN: Final = object()
+_UNKNOWN_VALUE: Final = object()
 _UNLISTED_SOURCE: Final = object()  # differs from every address that the policy names
 # What the attributes and methods of `Request` return for the forged request.
 _FORGED_REQUEST: Final[dict[str, object]] = {
@@ -56,22 +56,22 @@ _COMPARISONS: Final[dict[type, Callable[[Any, Any], object]]] = {
 Variables = dict[str, object]
 
 
-def find_open_relays(calls: ScriptAnalysis) -> list[ast.Call]:
+def find_open_relays(analysis: ScriptAnalysis) -> list[ast.Call]:
     """Return the `relay()` calls that would forward a forged in-dialog request to any host."""
-    tracer = _Tracer(calls)
-    if not calls.uses_first_api:
-        for handler in () if _sets_host(calls) else calls.request_handlers:
+    tracer = _RelayPathTracer(analysis)
+    if not analysis.uses_named_handlers:
+        for handler in () if _sets_host(analysis) else analysis.request_handlers:
             tracer.returned_by(handler)
         return list(tracer.open_relays)
-    for node in calls.sources[0].tree.body:
+    for node in analysis.sources[0].tree.body:
         if isinstance(node, ast.AsyncFunctionDef) and node.name == "on_request":
             tracer.returned_by(node)
     return list(tracer.open_relays)
 
 
-def _sets_host(calls: ScriptAnalysis) -> bool:
+def _sets_host(analysis: ScriptAnalysis) -> bool:
     """Return True if the policy replaces the Request-URI or its host anywhere."""
-    for node in (node for source in calls.sources for node in ast.walk(source.tree)):
+    for node in (node for source in analysis.sources for node in ast.walk(source.tree)):
         match node:
             case ast.Attribute(attr="uri" | "next_hop", ctx=ast.Store()):
                 return True
@@ -81,38 +81,44 @@ def _sets_host(calls: ScriptAnalysis) -> bool:
     return False
 
 
-class _Tracer:
+class _RelayPathTracer:
     """Abstract interpreter that records the `relay()` calls it reaches."""
 
-    def __init__(self, calls: ScriptAnalysis) -> None:
-        self._calls = calls
-        self._request = _FORGED_REQUEST if calls.uses_first_api else _FOREIGN_REQUEST
-        self._returns: dict[FunctionNode, list[object]] = {}
-        self._pending: list[list[object]] = []  # return values of the functions being traced
+    def __init__(self, analysis: ScriptAnalysis) -> None:
+        self._analysis = analysis
+        self._request_attributes = (
+            _FORGED_REQUEST if analysis.uses_named_handlers else _FOREIGN_REQUEST
+        )
+        self._returns_by_function: dict[FunctionNode, list[object]] = {}
+        self._return_value_stack: list[
+            list[object]
+        ] = []  # return values of the functions being traced
         self.open_relays: dict[ast.Call, None] = {}
 
     def returned_by(self, function: FunctionNode) -> list[object]:
         """Trace a function once and return its possible results; none if it always raises."""
-        if function not in self._returns:
-            self._returns[function] = [_UNKNOWN]  # for recursive calls
-            self._pending.append([])
-            falls_through = self._run(function.body, {})
-            self._returns[function] = self._pending.pop() + ([None] if falls_through else [])
-        return self._returns[function]
+        if function not in self._returns_by_function:
+            self._returns_by_function[function] = [_UNKNOWN_VALUE]  # for recursive calls
+            self._return_value_stack.append([])
+            falls_through = self._trace_block(function.body, {})
+            self._returns_by_function[function] = self._return_value_stack.pop() + (
+                [None] if falls_through else []
+            )
+        return self._returns_by_function[function]
 
-    def _run(self, block: list[ast.stmt], variables: Variables) -> bool:
+    def _trace_block(self, block: list[ast.stmt], variables: Variables) -> bool:
         """Trace statements; return True if control can reach the end of the block."""
-        return all(self._step(statement, variables) for statement in block)
+        return all(self._trace_statement(statement, variables) for statement in block)
 
-    def _step(self, statement: ast.stmt, variables: Variables) -> bool:
+    def _trace_statement(self, statement: ast.stmt, variables: Variables) -> bool:
         match statement:
             case ast.If(test=test, body=body, orelse=orelse):
-                truth = _truth(self._evaluate(test, variables))
+                truth = _static_truth_value(self._evaluate(test, variables))
                 blocks = [body, orelse] if truth is None else [body if truth else orelse]
-                return self._branch(blocks, variables)
+                return self._trace_alternatives(blocks, variables)
             case ast.Return(value=value):
                 result = None if value is None else self._evaluate(value, variables)
-                self._pending[-1].append(result)
+                self._return_value_stack[-1].append(result)
                 return False
             case ast.Raise():
                 return False
@@ -120,35 +126,37 @@ class _Tracer:
                 variables[name] = self._evaluate(value, variables)
             case ast.Expr(value=ast.Await(value=ast.Call() as call) | (ast.Call() as call)):
                 self._evaluate(call, variables)
-                function = self._calls.resolve_called_function(call)
+                function = self._analysis.resolve_called_function(call)
                 return function is None or bool(self.returned_by(function))
             case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
                 pass
             case _:
-                self._step_into(statement, variables)
+                self._trace_compound_statement(statement, variables)
         return True
 
-    def _step_into(self, node: ast.AST, variables: Variables) -> None:
+    def _trace_compound_statement(self, node: ast.AST, variables: Variables) -> None:
         """Trace a loop, `try`, `match` or other statement, any block of which may be skipped."""
         for _, field in ast.iter_fields(node):
             parts = field if isinstance(field, list) else [field]
             if parts and isinstance(parts[0], ast.stmt):
-                self._branch([parts, []], variables)
+                self._trace_alternatives([parts, []], variables)
                 continue
             for part in parts:
                 if isinstance(part, ast.expr):
                     self._evaluate(part, variables)
                 elif isinstance(part, ast.AST):
-                    self._step_into(part, variables)
+                    self._trace_compound_statement(part, variables)
 
-    def _branch(self, blocks: list[list[ast.stmt]], variables: Variables) -> bool:
+    def _trace_alternatives(self, blocks: list[list[ast.stmt]], variables: Variables) -> bool:
         """Trace alternative blocks and keep the variable values on which they agree."""
         outcomes = [dict(variables) for _ in blocks]
         alive = [
-            each for block, each in zip(blocks, outcomes, strict=True) if self._run(block, each)
+            each
+            for block, each in zip(blocks, outcomes, strict=True)
+            if self._trace_block(block, each)
         ]
         for name in {name for each in alive for name in each}:
-            variables[name] = _common([each.get(name, _UNKNOWN) for each in alive])
+            variables[name] = _common_value([each.get(name, _UNKNOWN_VALUE) for each in alive])
         return bool(alive)
 
     def _evaluate(self, node: ast.expr, variables: Variables) -> object:
@@ -158,49 +166,49 @@ class _Tracer:
             case ast.Name(id=name, ctx=ast.Load()) if name in variables:
                 return variables[name]
             case ast.Name(id=name, ctx=ast.Store()):
-                variables[name] = _UNKNOWN
+                variables[name] = _UNKNOWN_VALUE
             case ast.Name():
-                constant_value = self._calls.static_value(node)
-                return constant_value if isinstance(constant_value, int) else _UNKNOWN
+                constant_value = self._analysis.static_value(node)
+                return constant_value if isinstance(constant_value, int) else _UNKNOWN_VALUE
             case ast.Await(value=value):
                 return self._evaluate(value, variables)
             case ast.NamedExpr(target=ast.Name(id=name), value=value):
                 variables[name] = self._evaluate(value, variables)
                 return variables[name]
             case ast.UnaryOp(op=ast.Not(), operand=operand):
-                truth = _truth(self._evaluate(operand, variables))
-                return _UNKNOWN if truth is None else not truth
+                truth = _static_truth_value(self._evaluate(operand, variables))
+                return _UNKNOWN_VALUE if truth is None else not truth
             case ast.BoolOp():
-                return self._short_circuit(node, variables)
+                return self._evaluate_bool_op(node, variables)
             case ast.Compare(left=left, ops=[comparison], comparators=[right]):
                 operands = self._evaluate(left, variables), self._evaluate(right, variables)
                 return _compare(comparison, *operands)
             case ast.Attribute(value=owner, attr=name):
-                if self._calls.infer_api_class(owner) in REQUEST_CLASSES:
-                    return self._request.get(name, _UNKNOWN)
+                if self._analysis.infer_api_class(owner) in REQUEST_CLASSES:
+                    return self._request_attributes.get(name, _UNKNOWN_VALUE)
                 if self._evaluate(owner, variables) is _UNLISTED_SOURCE:
                     return _UNLISTED_SOURCE
             case ast.Call():
-                return self._call(node, variables)
+                return self._evaluate_call(node, variables)
             case _:
-                self._step_into(node, variables)
-        return _UNKNOWN
+                self._trace_compound_statement(node, variables)
+        return _UNKNOWN_VALUE
 
-    def _short_circuit(self, node: ast.BoolOp, variables: Variables) -> object:
+    def _evaluate_bool_op(self, node: ast.BoolOp, variables: Variables) -> object:
         deciding = isinstance(node.op, ast.Or)
-        is_certain, value = True, _UNKNOWN
+        is_certain, value = True, _UNKNOWN_VALUE
         for operand in node.values:
             value = self._evaluate(operand, variables)
-            if _truth(value) is deciding:
+            if _static_truth_value(value) is deciding:
                 return value if is_certain else deciding
-            is_certain &= value is not _UNKNOWN
-        return value if is_certain else _UNKNOWN
+            is_certain &= value is not _UNKNOWN_VALUE
+        return value if is_certain else _UNKNOWN_VALUE
 
-    def _call(self, call: ast.Call, variables: Variables) -> object:
+    def _evaluate_call(self, call: ast.Call, variables: Variables) -> object:
         for argument in (*call.args, *(keyword.value for keyword in call.keywords)):
             self._evaluate(argument, variables)
-        if function := self._calls.resolve_called_function(call):
-            return _common(self.returned_by(function))
+        if function := self._analysis.resolve_called_function(call):
+            return _common_value(self.returned_by(function))
         if self._is_relay_without_targets(call):
             self.open_relays[call] = None
         result = self._evaluate(call.func, variables)
@@ -211,7 +219,7 @@ class _Tracer:
     def _is_relay_without_targets(self, call: ast.Call) -> bool:
         match call.func:
             case ast.Attribute(value=owner, attr="relay") if (
-                self._calls.infer_api_class(owner) in REQUEST_CLASSES
+                self._analysis.infer_api_class(owner) in REQUEST_CLASSES
             ):
                 routing = ("targets", "next_hop", None)
                 named = [each.value for each in call.keywords if each.arg in routing]
@@ -219,21 +227,21 @@ class _Tracer:
         return False
 
 
-def _truth(value: object) -> bool | None:
-    return None if value is _UNKNOWN else bool(value)
+def _static_truth_value(value: object) -> bool | None:
+    return None if value is _UNKNOWN_VALUE else bool(value)
 
 
-def _common(values: list[object]) -> object:
-    """Return the value if all are the same, else `_UNKNOWN`."""
-    return values[0] if values and all(each is values[0] for each in values) else _UNKNOWN
+def _common_value(values: list[object]) -> object:
+    """Return the value that all `values` share, or `_UNKNOWN_VALUE` if they differ."""
+    return values[0] if values and all(each is values[0] for each in values) else _UNKNOWN_VALUE
 
 
 def _compare(comparison: ast.cmpop, left: object, right: object) -> object:
     if _UNLISTED_SOURCE in (left, right):
         return isinstance(comparison, ast.NotEq | ast.NotIn | ast.IsNot)
-    if _UNKNOWN in (left, right) or type(comparison) not in _COMPARISONS:
-        return _UNKNOWN
+    if _UNKNOWN_VALUE in (left, right) or type(comparison) not in _COMPARISONS:
+        return _UNKNOWN_VALUE
     try:
         return _COMPARISONS[type(comparison)](left, right)
     except TypeError:
-        return _UNKNOWN
+        return _UNKNOWN_VALUE

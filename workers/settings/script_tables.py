@@ -11,11 +11,11 @@ from proxy.limits import bounds
 from workers.settings.declaration import RELOADABLE
 from workers.settings.value_types import Section, WholeNumber, WholeSeconds
 
-_NAME = re.compile(r"[A-Za-z0-9_-]+")
+_TABLE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_-]+")
 
 
 def _validate_name(value: str) -> str:
-    if not _NAME.fullmatch(value) or len(value) > bounds.SCRIPT_TABLE_NAME_BYTES:
+    if not _TABLE_NAME_PATTERN.fullmatch(value) or len(value) > bounds.SCRIPT_TABLE_NAME_BYTES:
         raise ValueError("is not a valid name: use up to 32 letters, digits, _ and -")
     return value
 

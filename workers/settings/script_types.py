@@ -29,7 +29,7 @@ PXD_FIELD_PATTERN: Final = re.compile(
     r"^    cdef (?:readonly|public) (?:unsigned )?(\w+) ([\w, ]+)", re.M
 )
 CIMPORT_PATTERN: Final = re.compile(r"^from ([\w.]+) cimport (?:\(([^)]*)\)|(.*))", re.M)
-_NONE: Final = Parameter.empty
+_NO_DEFAULT: Final = Parameter.empty
 
 
 class ClassMember(NamedTuple):
@@ -42,19 +42,19 @@ class ClassMember(NamedTuple):
 
 
 @cache
-def read_class_members(kind: type) -> dict[str, ClassMember]:
+def read_class_members(cls: type) -> dict[str, ClassMember]:
     """Return the attributes and methods of a sipherd class, str or bytes, by name."""
     found: dict[str, ClassMember] = {}
-    if kind in (bytes, str):
-        changed = {"decode": str, "encode": bytes} | dict.fromkeys(SAME_TYPE_METHODS, kind)
-        methods = (name for name in dir(kind) if callable(getattr(kind, name)))
+    if cls in (bytes, str):
+        changed = {"decode": str, "encode": bytes} | dict.fromkeys(SAME_TYPE_METHODS, cls)
+        methods = (name for name in dir(cls) if callable(getattr(cls, name)))
         return {name: ClassMember(changed.get(name), Signature()) for name in methods}
-    if not kind.__module__.startswith(SIPHERD_PREFIXES):
+    if not cls.__module__.startswith(SIPHERD_PREFIXES):
         return found
-    for base in reversed(kind.__bases__):
+    for base in reversed(cls.__bases__):
         if base.__module__.startswith(SIPHERD_PREFIXES):
             found |= read_class_members(base)
-    source = ROOT.joinpath(*kind.__module__.split(".")).with_suffix(".py")
+    source = ROOT.joinpath(*cls.__module__.split(".")).with_suffix(".py")
     if not source.exists():
         return found
     tree, declared = ast.parse(source.read_bytes()), source.with_suffix(".pxd")
@@ -66,10 +66,10 @@ def read_class_members(kind: type) -> dict[str, ClassMember]:
             for module, several, one in CIMPORT_PATTERN.findall(text)
             for name in (several or one).split(",")
         }
-        found |= _pxd_fields(text, kind, names)
+        found |= _pxd_fields(text, cls, names)
     for node in tree.body:
-        if isinstance(node, ast.ClassDef) and node.name == kind.__name__:
-            found |= dict(_source_members(node, kind, names, found))
+        if isinstance(node, ast.ClassDef) and node.name == cls.__name__:
+            found |= dict(_source_members(node, cls, names, found))
     return found
 
 
@@ -96,13 +96,13 @@ def _source_members(
     definition: ast.ClassDef,
     owner: type,
     names: Mapping[str, str],
-    known: Mapping[str, ClassMember],
+    known_members: Mapping[str, ClassMember],
 ) -> Iterator[tuple[str, ClassMember]]:
     """Yield the members defined in a class body, including attributes assigned to `self`."""
     for node in ast.walk(definition):
         match node:
             case ast.Attribute(value=ast.Name(id="self"), attr=name, ctx=ast.Store()):
-                yield name, known.get(name, ClassMember())
+                yield name, known_members.get(name, ClassMember())
     with_setter = {
         node.name
         for node in definition.body
@@ -158,18 +158,24 @@ def _resolve_type(name: str, owner: type, names: Mapping[str, str]) -> type | No
     return found if isinstance(found, type) else None
 
 
-def _signature(arguments: ast.arguments, kinds: Mapping[str, type | None]) -> Signature:
+def _signature(arguments: ast.arguments, parameter_types: Mapping[str, type | None]) -> Signature:
     """Build a method's signature without `self`, annotated with the parameter types."""
     places = arguments.posonlyargs + arguments.args
     first = len(places) - len(arguments.defaults)  # index of the first optional parameter
     parameters = [
-        Parameter(each.arg, Parameter.POSITIONAL_OR_KEYWORD, default=at if at >= first else _NONE)
+        Parameter(
+            each.arg, Parameter.POSITIONAL_OR_KEYWORD, default=at if at >= first else _NO_DEFAULT
+        )
         for at, each in enumerate(places)
     ][1:]
     parameters += [
-        Parameter(each.arg, Parameter.KEYWORD_ONLY, default=_NONE if default is None else default)
+        Parameter(
+            each.arg, Parameter.KEYWORD_ONLY, default=_NO_DEFAULT if default is None else default
+        )
         for each, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True)
     ]
     if arguments.kwarg:
         parameters.append(Parameter(arguments.kwarg.arg, Parameter.VAR_KEYWORD))
-    return Signature([each.replace(annotation=kinds.get(each.name)) for each in parameters])
+    return Signature(
+        [each.replace(annotation=parameter_types.get(each.name)) for each in parameters]
+    )

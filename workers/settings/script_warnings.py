@@ -26,93 +26,93 @@ BYTES_METHODS_TAKING_STR: Final = {"decode", "hex"}  # bytes methods that take s
 LintWarning = tuple[ast.expr, str]
 
 
-def find_lint_warnings(calls: ScriptAnalysis) -> Iterator[LintWarning]:
+def find_lint_warnings(analysis: ScriptAnalysis) -> Iterator[LintWarning]:
     """Yield every lint warning as (AST node, message)."""
-    for text in calls.sources:
+    for text in analysis.sources:
         for node in ast.walk(text.tree):
             if isinstance(node, ast.Compare) and len(node.ops) == 1:
-                yield from _check_comparison(calls, node.left, node.ops[0], node.comparators[0])
+                yield from _check_comparison(analysis, node.left, node.ops[0], node.comparators[0])
             elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Add):
-                yield from _check_concatenation(calls, node, node.left, node.right)
-                yield from _check_concatenation(calls, node, node.right, node.left)
+                yield from _check_concatenation(analysis, node, node.left, node.right)
+                yield from _check_concatenation(analysis, node, node.right, node.left)
             elif isinstance(node, ast.BinOp | ast.FormattedValue):
-                yield from _check_formatting(calls, node)
+                yield from _check_formatting(analysis, node)
             elif isinstance(node, ast.Attribute):
-                yield from _check_uncalled_method(calls, node)
+                yield from _check_uncalled_method(analysis, node)
             elif isinstance(node, ast.Call):
-                yield from _check_formatting(calls, node)
-                yield from _check_string_arguments(calls, node)
-                yield from _check_argument_types(calls, node)
-                yield from _check_called_property(calls, node)
-                yield from blocking_call_warnings(calls, node)
+                yield from _check_formatting(analysis, node)
+                yield from _check_string_arguments(analysis, node)
+                yield from _check_argument_types(analysis, node)
+                yield from _check_called_property(analysis, node)
+                yield from blocking_call_warnings(analysis, node)
             elif isinstance(node, ast.Match):
-                yield from _check_match(calls, node)
+                yield from _check_match(analysis, node)
 
 
 def _check_comparison(
-    calls: ScriptAnalysis, one: ast.expr, operator: ast.cmpop, other: ast.expr
+    analysis: ScriptAnalysis, left: ast.expr, operator: ast.cmpop, right: ast.expr
 ) -> Iterator[LintWarning]:
-    if isinstance(operator, ast.Eq | ast.NotEq) and calls.infer_expression_type(one) is None:
-        one, other = other, one
+    if isinstance(operator, ast.Eq | ast.NotEq) and analysis.infer_expression_type(left) is None:
+        left, right = right, left
     elif not isinstance(operator, ast.Eq | ast.NotEq | ast.In | ast.NotIn):
         return
-    kind, wanted = calls.infer_expression_type(one), _static_values(calls, other)
+    kind, wanted = analysis.infer_expression_type(left), _static_values(analysis, right)
     if kind in TYPE_DESCRIPTIONS and _are_other_string_type(wanted, kind):
-        if kind is int and isinstance(one, ast.Subscript):
-            what, how = "an element of bytes is an int,", f"{ast.unparse(one.value)}[:1]"
+        if kind is int and isinstance(left, ast.Subscript):
+            what, how = "an element of bytes is an int,", f"{ast.unparse(left.value)}[:1]"
         else:
-            what, how = _describe_type(one, kind), _literal_as(kind, wanted[0])
-        yield one, f"{what} and can never equal {wanted[0]!r}: write {how}"
+            what, how = _describe_type(left, kind), _literal_as(kind, wanted[0])
+        yield left, f"{what} and can never equal {wanted[0]!r}: write {how}"
 
 
-def _check_formatting(calls: ScriptAnalysis, node: ast.expr) -> Iterator[LintWarning]:
+def _check_formatting(analysis: ScriptAnalysis, node: ast.expr) -> Iterator[LintWarning]:
     """Warn about bytes in an f-string, or in the arguments of `%`, `str` or `str.format`."""
-    for value in _formatted_values(calls, node):
-        if calls.infer_expression_type(value) is bytes:
+    for value in _formatted_values(analysis, node):
+        if analysis.infer_expression_type(value) is bytes:
             name = ast.unparse(value)
             yield value, f"`{name}` is bytes and is formatted as b'...': write `{name}.decode()`"
 
 
-def _formatted_values(calls: ScriptAnalysis, node: ast.expr) -> list[ast.expr]:
+def _formatted_values(analysis: ScriptAnalysis, node: ast.expr) -> list[ast.expr]:
     """Return the expressions that `node` converts to str, unless it asks for their repr."""
     match node:
         case ast.FormattedValue(value=value) if node.conversion not in (ord("r"), ord("a")):
             return [value]
         case ast.BinOp(left=left, op=ast.Mod(), right=right):
-            if isinstance(text := calls.static_value(left), str) and "%r" not in text:
+            if isinstance(text := analysis.static_value(left), str) and "%r" not in text:
                 return right.elts if isinstance(right, ast.Tuple) else [right]
         case ast.Call(func=ast.Attribute(value=owner, attr="format")):
-            if isinstance(text := calls.static_value(owner), str) and "!r" not in text:
+            if isinstance(text := analysis.static_value(owner), str) and "!r" not in text:
                 return [*node.args, *(each.value for each in node.keywords)]
-        case ast.Call(args=[value], keywords=[]) if calls.static_value(node.func) is str:
+        case ast.Call(args=[value], keywords=[]) if analysis.static_value(node.func) is str:
             return [value]
     return []
 
 
-def _check_match(calls: ScriptAnalysis, node: ast.Match) -> Iterator[LintWarning]:
+def _check_match(analysis: ScriptAnalysis, node: ast.Match) -> Iterator[LintWarning]:
     for part in (part for case in node.cases for part in ast.walk(case.pattern)):
         if isinstance(part, ast.MatchValue):
-            for _, what in _check_comparison(calls, node.subject, ast.Eq(), part.value):
+            for _, what in _check_comparison(analysis, node.subject, ast.Eq(), part.value):
                 yield part.value, what
 
 
-def _static_values(calls: ScriptAnalysis, node: ast.expr) -> list[object]:
+def _static_values(analysis: ScriptAnalysis, node: ast.expr) -> list[object]:
     """Return an expression's static value, or those of its elements if it is a collection."""
     if isinstance(node, ast.Tuple | ast.List | ast.Set):
-        return [calls.static_value(each) for each in node.elts]
-    found = calls.static_value(node)
-    is_fixed = isinstance(found, set | list | dict) and _is_only_read(calls, node)
+        return [analysis.static_value(each) for each in node.elts]
+    found = analysis.static_value(node)
+    is_fixed = isinstance(found, set | list | dict) and _is_only_read(analysis, node)
     if isinstance(found, Collection) and (is_fixed or isinstance(found, tuple | frozenset)):
         return [*found]
     return [found]
 
 
-def _is_only_read(calls: ScriptAnalysis, node: ast.expr) -> bool:
+def _is_only_read(analysis: ScriptAnalysis, node: ast.expr) -> bool:
     """Return True if a name's collection is only searched and indexed, so it cannot change."""
     if not isinstance(node, ast.Name):
         return False
-    for use in calls.variable_reads.get((calls.defining_scope(node), node.id), ()):
-        match calls.parent_node(use):
+    for use in analysis.variable_reads.get((analysis.defining_scope(node), node.id), ()):
+        match analysis.parent_node(use):
             case ast.Compare() | ast.Subscript(ctx=ast.Load()) | ast.For() | ast.comprehension():
                 pass
             case ast.Attribute(attr="get" | "items" | "keys" | "values"):
@@ -128,22 +128,22 @@ def _are_other_string_type(values: list[object], kind: type) -> bool:
 
 
 def _check_concatenation(
-    calls: ScriptAnalysis, whole: ast.expr, one: ast.expr, other: ast.expr
+    analysis: ScriptAnalysis, node: ast.expr, left: ast.expr, right: ast.expr
 ) -> Iterator[LintWarning]:
-    kind, found = calls.infer_expression_type(one), [calls.static_value(other)]
+    kind, found = analysis.infer_expression_type(left), [analysis.static_value(right)]
     if kind in STRING_TYPES and _are_other_string_type(found, kind):
-        yield whole, f"{_describe_type(one, kind)}: write {_literal_as(kind, found[0])}"
+        yield node, f"{_describe_type(left, kind)}: write {_literal_as(kind, found[0])}"
 
 
-def _check_string_arguments(calls: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
+def _check_string_arguments(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
     function = call.func
     if not isinstance(function, ast.Attribute) or function.attr in BYTES_METHODS_TAKING_STR:
         return
-    kind = calls.infer_expression_type(function.value)
+    kind = analysis.infer_expression_type(function.value)
     if kind is None or kind not in STRING_TYPES:
         return
     for each in call.args:
-        found = _static_values(calls, each)
+        found = _static_values(analysis, each)
         if _are_other_string_type(found, kind):
             yield (
                 call,
@@ -151,8 +151,8 @@ def _check_string_arguments(calls: ScriptAnalysis, call: ast.Call) -> Iterator[L
             )
 
 
-def _check_uncalled_method(calls: ScriptAnalysis, node: ast.Attribute) -> Iterator[LintWarning]:
-    member, above = calls.resolve_api_member(node), calls.parent_node(node)
+def _check_uncalled_method(analysis: ScriptAnalysis, node: ast.Attribute) -> Iterator[LintWarning]:
+    member, above = analysis.resolve_api_member(node), analysis.parent_node(node)
     if member is None or member.signature is None:
         return
     is_asked = isinstance(above, ast.If | ast.IfExp | ast.While) and node is above.test
@@ -164,16 +164,16 @@ def _check_uncalled_method(calls: ScriptAnalysis, node: ast.Attribute) -> Iterat
         yield node, f"`{name}` is not called: write `{name}()`"
 
 
-def _check_argument_types(calls: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
+def _check_argument_types(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
     """Warn about a string passed to a parameter that takes a number or a list."""
-    member = calls.resolve_api_member(call.func)
+    member = analysis.resolve_api_member(call.func)
     if member is None or member.signature is None or any(map(is_starred_argument, call.args)):
         return
     takes = member.signature.parameters
     given = [*zip(takes, call.args, strict=False)]
     given += [(str(each.arg), each.value) for each in call.keywords if each.arg in takes]
     for name, node in given:
-        kind, found = takes[name].annotation, calls.static_value(node)
+        kind, found = takes[name].annotation, analysis.static_value(node)
         if kind in PARAMETER_DESCRIPTIONS and isinstance(found, STRING_TYPES):
             text = _literal_as(int, found)
             how = f"write {text}" if text.isdigit() else f"{found!r} is not one"
@@ -184,8 +184,8 @@ def _check_argument_types(calls: ScriptAnalysis, call: ast.Call) -> Iterator[Lin
             )
 
 
-def _check_called_property(calls: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
-    member = calls.resolve_api_member(call.func)
+def _check_called_property(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[LintWarning]:
+    member = analysis.resolve_api_member(call.func)
     if member is not None and member.signature is None and member.result_type in NON_CALLABLE_TYPES:
         name = ast.unparse(call.func)
         yield call, f"`{name}` is not a method: remove the `()`"
@@ -200,7 +200,7 @@ def _describe_type(node: ast.expr, kind: type) -> str:
     return f"`{ast.unparse(node)}` is {TYPE_DESCRIPTIONS[kind]}"
 
 
-def _literal_as(kind: type, found: object) -> str:
-    """Return the literal that expresses a string as type `kind`, for a suggested fix."""
-    text = found.decode(errors="replace") if isinstance(found, bytes) else str(found)
-    return text if kind is int else repr(text.encode() if kind is bytes else text)
+def _literal_as(string_type: type, literal: object) -> str:
+    """Return the literal that expresses a string as type `string_type`, for a suggested fix."""
+    text = literal.decode(errors="replace") if isinstance(literal, bytes) else str(literal)
+    return text if string_type is int else repr(text.encode() if string_type is bytes else text)

@@ -9,7 +9,7 @@ from pydantic_core import CoreSchema, core_schema
 from proxy.limits import bounds
 from proxy.storage.modes import NO_DB
 from workers.settings.cluster import ClusterMembershipSettings, ClusterSettings
-from workers.settings.contents import CONTENTS
+from workers.settings.contents import REPLICATED_DATA_KINDS
 from workers.settings.control import ControlSettings
 from workers.settings.gateways import GatewayName, GatewaySetSettings
 from workers.settings.limits import (
@@ -152,7 +152,9 @@ class Config(Section):
         """
         if member.contents is not None:
             return frozenset(member.contents)
-        return frozenset(each.name for each in CONTENTS if each.is_replicated_by_default(self))
+        return frozenset(
+            each.name for each in REPLICATED_DATA_KINDS if each.is_replicated_by_default(self)
+        )
 
     def is_content_replicated(self, content: str) -> bool:
         """Return True if any of this node's clusters replicates the given content."""

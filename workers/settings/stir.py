@@ -16,12 +16,12 @@ from workers.settings.value_types import FilePath, Seconds, Section, WholeSecond
 FILE_SETTINGS: Final = ("key", "authorities", "revoked")
 MAX_FILE_BYTES: Final = 1 << 20  # a reload passes the contents to all processes in shared memory
 
-_URL: Final = re.compile(r"https?://[!#-;=?-~]{1,500}")
-_HOST: Final = re.compile(r"(?:[a-z0-9_.-]+|\[[0-9a-f:.]+\])(?::\d{1,5})?")
+_CERTIFICATE_URL_PATTERN: Final = re.compile(r"https?://[!#-;=?-~]{1,500}")
+_HOST_PORT_PATTERN: Final = re.compile(r"(?:[a-z0-9_.-]+|\[[0-9a-f:.]+\])(?::\d{1,5})?")
 
 
 def _validate_certificate_url(value: str) -> str:
-    if value and not _URL.fullmatch(value):
+    if value and not _CERTIFICATE_URL_PATTERN.fullmatch(value):
         raise ValueError('must be a URL such as "https://cr.example.com/1234.pem"')
     return value
 
@@ -30,7 +30,7 @@ def _normalize_repository(value: str) -> str:
     host = value.lower()
     if host.count(":") > 1 and not host.startswith("["):
         host = f"[{host}]"
-    if not _HOST.fullmatch(host):
+    if not _HOST_PORT_PATTERN.fullmatch(host):
         raise ValueError('must be a host, with or without a port, such as "127.0.0.1:8080"')
     return host
 
@@ -131,7 +131,7 @@ def _file_problems(settings: StirSettings, paths: dict[str, Path]) -> Iterator[t
             yield name, f"is larger than {MAX_FILE_BYTES:,} bytes"
             continue
         try:
-            stir_files.LOADERS[name](data)
+            stir_files.LOADERS_BY_SETTING[name](data)
         except ValueError as error:
             yield name, str(error)
 

@@ -1,6 +1,7 @@
 """Parses the keys, certificates and revocation lists (CRLs) of STIR/SHAKEN, in PEM or DER.
 
-Each loader raises ValueError with a phrase that continues the name of the file.
+Each loader raises ValueError with a message that is meant to follow the file name, such as "is
+encrypted".
 """
 
 from __future__ import annotations
@@ -29,8 +30,10 @@ PARSE_ERRORS: Final = (
     x509.InvalidVersion,
     x509.UnsupportedGeneralNameType,
 )
-_BEGIN: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]{1,40})-----")
-_ENCRYPTED: Final = "is encrypted: remove the password with `openssl pkey -in OLD -out NEW`"
+_PEM_BEGIN_PATTERN: Final = re.compile(r"-----BEGIN ([A-Z0-9 ]{1,40})-----")
+_ENCRYPTED_KEY_MESSAGE: Final = (
+    "is encrypted: remove the password with `openssl pkey -in OLD -out NEW`"
+)
 
 
 def load_signing_key(data: bytes) -> ec.EllipticCurvePrivateKey:
@@ -41,7 +44,7 @@ def load_signing_key(data: bytes) -> ec.EllipticCurvePrivateKey:
     try:
         key = load_der_private_key(blocks[0], None)
     except TypeError:
-        raise ValueError(_ENCRYPTED) from None
+        raise ValueError(_ENCRYPTED_KEY_MESSAGE) from None
     except (ValueError, UnsupportedAlgorithm):
         raise ValueError("contains no valid private key in PEM or DER") from None
     if not isinstance(key, ec.EllipticCurvePrivateKey) or not isinstance(key.curve, ec.SECP256R1):
@@ -65,7 +68,7 @@ def _load_crl(der: bytes) -> x509.CertificateRevocationList:
     return crl
 
 
-LOADERS: Final[dict[str, Callable[[bytes], object]]] = {
+LOADERS_BY_SETTING: Final[dict[str, Callable[[bytes], object]]] = {
     "key": load_signing_key,
     "authorities": load_certificates,
     "revoked": load_crls,
@@ -98,20 +101,22 @@ def revoked_in(crl: x509.CertificateRevocationList) -> set[CertificateId]:
     return revoked
 
 
-def _load_all(data: bytes, label: str, noun: str, load: Callable[[bytes], T]) -> list[T]:
-    blocks = _der_blocks(data, label, noun)
+def _load_all(data: bytes, label: str, description: str, load: Callable[[bytes], T]) -> list[T]:
+    blocks = _der_blocks(data, label, description)
     loaded = []
     for number, block in enumerate(blocks, 1):
         try:
             loaded.append(load(block))
         except PARSE_ERRORS:
             if block is data:
-                raise ValueError(f"contains no {noun} in PEM or DER") from None
-            raise ValueError(f"has a damaged {noun}: number {number} of {len(blocks)}") from None
+                raise ValueError(f"contains no {description} in PEM or DER") from None
+            raise ValueError(
+                f"has a damaged {description}: number {number} of {len(blocks)}"
+            ) from None
     return loaded
 
 
-def _der_blocks(data: bytes, label: str, noun: str) -> list[bytes]:
+def _der_blocks(data: bytes, label: str, description: str) -> list[bytes]:
     """Return the PEM blocks whose label ends in `label`, decoded; [data] if `data` is not PEM.
 
     Text around the blocks, white space in them, and the file's encoding do not matter. A damaged
@@ -121,7 +126,7 @@ def _der_blocks(data: bytes, label: str, noun: str) -> list[bytes]:
         text = decode_text_file(data)
     except UnicodeError:
         text = data.decode("latin-1")
-    _, *parts = _BEGIN.split(text)
+    _, *parts = _PEM_BEGIN_PATTERN.split(text)
     if not parts:
         return [data]
     labels = parts[::2]
@@ -131,13 +136,13 @@ def _der_blocks(data: bytes, label: str, noun: str) -> list[bytes]:
             continue
         body, end, _ = rest.partition(f"-----END {name}-----")
         if "Proc-Type:" in body:
-            raise ValueError(_ENCRYPTED)
+            raise ValueError(_ENCRYPTED_KEY_MESSAGE)
         try:
             blocks.append(base64.b64decode("".join(body.split()) if end else "?", validate=True))
         except (binascii.Error, ValueError):
-            raise ValueError(f"has a damaged {noun}: number {len(blocks) + 1}") from None
+            raise ValueError(f"has a damaged {description}: number {len(blocks) + 1}") from None
     if not blocks:
-        raise ValueError(f"contains no {noun}, only {', '.join(sorted(set(labels)))}")
+        raise ValueError(f"contains no {description}, only {', '.join(sorted(set(labels)))}")
     if len(re.findall(rf"END [A-Z0-9 ]{{0,40}}{label}", text)) > len(blocks):
-        raise ValueError(f"has a {noun} whose BEGIN line is missing or damaged")
+        raise ValueError(f"has a {description} whose BEGIN line is missing or damaged")
     return blocks

@@ -34,7 +34,7 @@ TN_AUTH_LIST: Final = x509.ObjectIdentifier("1.3.6.1.5.5.7.1.26")  # RFC 8226 §
 _PROVIDER_CODE: Final = re.compile(rb"[ -~]{1,64}")
 
 
-class _Rejected(Exception):
+class _CertificateRejected(Exception):
     """A certificate cannot be used; the argument says why."""
 
 
@@ -62,7 +62,7 @@ class TrustStore:
         try:
             chain = self._build_chain(leaf, intermediates[:MAX_CHAIN_LENGTH], now)
             public_key, provider = _public_key_of(leaf), _provider_code_of(leaf)
-        except _Rejected as error:
+        except _CertificateRejected as error:
             return failed_certificate(UNSUPPORTED_CREDENTIAL, f"the certificate {error}", now)
         except PARSE_ERRORS:
             return failed_certificate(UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now)
@@ -76,9 +76,9 @@ class TrustStore:
         """Return the chain from `leaf` to a trusted authority; raise _Rejected if there is none."""
         time = datetime.fromtimestamp(now, UTC)
         if time > leaf.not_valid_after_utc:
-            raise _Rejected("has expired")
+            raise _CertificateRejected("has expired")
         if time < leaf.not_valid_before_utc:
-            raise _Rejected("is not valid yet")
+            raise _CertificateRejected("is not valid yet")
         verifier = (
             verification.PolicyBuilder()
             .store(self._authorities)
@@ -90,16 +90,16 @@ class TrustStore:
         try:
             chain = verifier.verify(leaf, intermediates).chain
         except verification.VerificationError:
-            raise _Rejected("has no valid chain to a trusted authority") from None
+            raise _CertificateRejected("has no valid chain to a trusted authority") from None
         if any(certificate_id(each.issuer, each.serial_number) in self._revoked for each in chain):
-            raise _Rejected("or one of its issuers is revoked")
+            raise _CertificateRejected("or one of its issuers is revoked")
         return chain
 
 
 def _public_key_of(leaf: x509.Certificate) -> str:
     key = leaf.public_key()
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
-        raise _Rejected("has no P-256 key")
+        raise _CertificateRejected("has no P-256 key")
     return key.public_bytes(Encoding.X962, PublicFormat.UncompressedPoint).hex()
 
 
@@ -108,7 +108,7 @@ def _provider_code_of(leaf: x509.Certificate) -> str:
     try:
         der = leaf.extensions.get_extension_for_oid(TN_AUTH_LIST).value.public_bytes()
     except x509.ExtensionNotFound:
-        raise _Rejected("has no TNAuthList") from None
+        raise _CertificateRejected("has no TNAuthList") from None
     code = der[6:]
     size = len(code)
     # SEQUENCE { [0] { IA5String } }
@@ -120,7 +120,7 @@ def _provider_code_of(leaf: x509.Certificate) -> str:
         22,
         size,
     ]:
-        raise _Rejected("does not have exactly one service provider code")
+        raise _CertificateRejected("does not have exactly one service provider code")
     return code.decode()
 
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 
-_TABLE = re.compile(r"\s*\[\[?\s*([^\[\]]+?)\s*\]\]?\s*(?:#.*)?$")
-_PART = r"""(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')"""
-_KEY = re.compile(rf"\s*({_PART}(?:\s*\.\s*{_PART})*)\s*=")
-_QUOTED = re.compile(r'"(?:\\.|[^"\\])*"|\'[^\']*\'')
-_LONG_QUOTES = ('"""', "'''")
+_TABLE_HEADER_PATTERN = re.compile(r"\s*\[\[?\s*([^\[\]]+?)\s*\]\]?\s*(?:#.*)?$")
+_KEY_SEGMENT_REGEX = r"""(?:[A-Za-z0-9_-]+|"[^"]*"|'[^']*')"""
+_KEY_ASSIGNMENT_PATTERN = re.compile(
+    rf"\s*({_KEY_SEGMENT_REGEX}(?:\s*\.\s*{_KEY_SEGMENT_REGEX})*)\s*="
+)
+_QUOTED_STRING_PATTERN = re.compile(r'"(?:\\.|[^"\\])*"|\'[^\']*\'')
+_MULTILINE_QUOTES = ('"""', "'''")
 
 KeyLineNumbers = dict[tuple[str, ...], int]
 
@@ -27,7 +29,7 @@ def find_key_lines(text: str) -> KeyLineNumbers:
             quotes = "" if quotes in line else quotes
             continue
         if depth == 0:
-            if header := _TABLE.match(line):
+            if header := _TABLE_HEADER_PATTERN.match(line):
                 *outer, name = _split_key(header[1])
                 table = ()
                 for part in outer:
@@ -40,28 +42,28 @@ def find_key_lines(text: str) -> KeyLineNumbers:
                     table += (str(last[table]),)
                     found[table] = number
                 continue
-            if key := _KEY.match(line):
+            if key := _KEY_ASSIGNMENT_PATTERN.match(line):
                 found.setdefault(table + _split_key(key[1]), number)
-        quotes = next((mark for mark in _LONG_QUOTES if line.count(mark) % 2), "")
+        quotes = next((mark for mark in _MULTILINE_QUOTES if line.count(mark) % 2), "")
         depth = max(0, depth + _bracket_balance(line))
     return found
 
 
-def line_of_key(found: KeyLineNumbers, path: tuple[str, ...]) -> int | None:
+def line_of_key(key_lines: KeyLineNumbers, path: tuple[str, ...]) -> int | None:
     """Return the line of `path` or of its nearest known parent, or None."""
     while path:
-        if path in found:
-            return found[path]
+        if path in key_lines:
+            return key_lines[path]
         path = path[:-1]
     return None
 
 
 def _split_key(name: str) -> tuple[str, ...]:
     """Split a dotted TOML key, leaving dots inside quotes alone."""
-    return tuple(part.strip("\"'") for part in re.findall(_PART, name)) or (name,)
+    return tuple(part.strip("\"'") for part in re.findall(_KEY_SEGMENT_REGEX, name)) or (name,)
 
 
 def _bracket_balance(line: str) -> int:
     """Return the net number of array and inline table brackets that a line opens."""
-    bare = _QUOTED.sub("", line).partition("#")[0]
+    bare = _QUOTED_STRING_PATTERN.sub("", line).partition("#")[0]
     return sum(bare.count(mark) for mark in "[{") - sum(bare.count(mark) for mark in "]}")

@@ -32,9 +32,11 @@ WSS_PORT = 443
 SIP_LISTENER_PORTS = frozenset({SIP_PORT, SIPS_PORT, WS_PORT, WSS_PORT})
 DNS_PORT = 53
 BROADCAST = ipaddress.ip_address("255.255.255.255")
-_DOMAIN = re.compile(r"[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?)*\.?")
-_EMERGENCY = re.compile(r"\d{2,8}|urn:service:[a-z0-9.-]+|[a-z][a-z0-9-]*")
-_PROFILE = re.compile(r"[A-Za-z0-9_.-]{1,31}")
+_DOMAIN_PATTERN = re.compile(
+    r"[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?(?:\.[a-z0-9](?:[a-z0-9_-]*[a-z0-9])?)*\.?"
+)
+_EMERGENCY_NAME_PATTERN = re.compile(r"\d{2,8}|urn:service:[a-z0-9.-]+|[a-z][a-z0-9-]*")
+_PROFILE_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]{1,31}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,13 +114,13 @@ def _parse_network(value: object) -> Network:
 
 
 def _normalize_domain(value: str) -> str:
-    if not _DOMAIN.fullmatch(value.lower()):
+    if not _DOMAIN_PATTERN.fullmatch(value.lower()):
         raise ValueError("is not a domain name")
     return value.lower().rstrip(".")
 
 
 def _normalize_emergency_name(value: str) -> str:
-    if not _EMERGENCY.fullmatch(value.lower()):
+    if not _EMERGENCY_NAME_PATTERN.fullmatch(value.lower()):
         raise ValueError(
             'must be a number, a "urn:service:…" or a Resource-Priority namespace such as "esnet"'
         )
@@ -126,7 +128,7 @@ def _normalize_emergency_name(value: str) -> str:
 
 
 def _validate_profile_name(value: str) -> str:
-    if not _PROFILE.fullmatch(value):
+    if not _PROFILE_NAME_PATTERN.fullmatch(value):
         raise ValueError("is not a valid profile name: use 1 to 31 letters, digits, and _ . -")
     return value
 

@@ -1,8 +1,9 @@
 """Keeps one row per call in `acc` and `missed_calls`, although several nodes may write its CDR.
 
-Those tables have no column for the dialog ID. So `sipherd_cdr_index` lists, for each recent call,
-the rank of its CDR (proxy/dialog/supersession.py) and how to find its row. If two nodes insert a
-call at the same moment, the primary key fails one transaction, which is then repeated.
+Those tables have no column for the dialog ID. The extra table `sipherd_cdr_index` therefore
+records, for each recent call, how to find its row and the rank of its CDR. The rank decides which
+of two CDRs for one call is kept (proxy/dialog/supersession.py). If two nodes insert a call at the
+same moment, the primary key fails one transaction, which is then retried.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from proxy.storage import schema
 
 RETENTION_S: Final = 7 * 86_400
 ROW_KEY_COLUMNS: Final = ("callid", "from_tag", "to_tag", "sip_code", "time")
-_index: Final = schema.cdr_index
+_cdr_index_table: Final = schema.cdr_index
 
 
 class CdrRow(NamedTuple):
@@ -36,35 +37,39 @@ def select_new_rows(
     """Return the rows that must be inserted, and delete the stored rows that they supersede."""
     best: dict[int, CdrRow] = {}
     for row in rows:
-        call = _call_number(row.cdr)
+        call = _call_identity_hash(row.cdr)
         if call not in best or cdr_rank(row.cdr) > cdr_rank(best[call].cdr):
             best[call] = row
-    _index.create(connection, checkfirst=True)
-    for stored in connection.execute(select(_index).where(_index.c.id.in_(best))).all():
+    _cdr_index_table.create(connection, checkfirst=True)
+    for stored in connection.execute(
+        select(_cdr_index_table).where(_cdr_index_table.c.id.in_(best))
+    ).all():
         if cdr_rank(best[stored.id].cdr) <= stored.cdr_rank:
             del best[stored.id]
         else:
             table_name, values = orjson.loads(stored.row_key)
             _delete_one_row(connection, tables[table_name], values)
-            connection.execute(delete(_index).where(_index.c.id == stored.id))
+            connection.execute(delete(_cdr_index_table).where(_cdr_index_table.c.id == stored.id))
     if best:
         entries = [_index_entry(call, row) for call, row in best.items()]
-        connection.execute(insert(_index), entries)
+        connection.execute(insert(_cdr_index_table), entries)
         # by the oldest of the batch, because one node's clock may have been far ahead
         cutoff = min(entry["ended_at"] for entry in entries) - RETENTION_S
-        connection.execute(delete(_index).where(_index.c.ended_at < max(cutoff, 0)))
+        connection.execute(
+            delete(_cdr_index_table).where(_cdr_index_table.c.ended_at < max(cutoff, 0))
+        )
     return list(best.values())
 
 
-def _call_number(cdr: CdrFields) -> int:
+def _call_identity_hash(cdr: CdrFields) -> int:
     digest = blake2b(cdr_identity(cdr).encode(), digest_size=8).digest()
     return int.from_bytes(digest, "big") >> 1
 
 
-def _index_entry(call: int, row: CdrRow) -> dict[str, Any]:
+def _index_entry(call_hash: int, row: CdrRow) -> dict[str, Any]:
     key = {name: row.values[name] for name in ROW_KEY_COLUMNS if name in row.values}
     return {
-        "id": call,
+        "id": call_hash,
         "cdr_rank": cdr_rank(row.cdr),
         "row_key": orjson.dumps([row.table_name, key]).decode(),
         "ended_at": int(row.cdr["end"]),
@@ -72,7 +77,9 @@ def _index_entry(call: int, row: CdrRow) -> dict[str, Any]:
 
 
 def _delete_one_row(connection: Connection, table: Table, values: Mapping[str, Any]) -> None:
-    """Delete a row with these values. A caller's second attempt may have an identical one."""
+    """Delete only one CDR row with these values, because a redialled call may have an identical
+    row.
+    """
     if "callid" not in values or not all(name in table.c for name in values):
         return
     matches = [table.c[name] == literal(values[name], table.c[name].type) for name in values]

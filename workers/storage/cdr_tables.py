@@ -48,23 +48,35 @@ class CdrFilePosition(NamedTuple):
 
 
 def read_next_cdrs(
-    path: Path, place: CdrFilePosition | None
+    path: Path, start_position: CdrFilePosition | None
 ) -> tuple[list[CdrFields], CdrFilePosition | None]:
     """Read the next batch of CDRs after a position. Return them with the new position."""
     files = _list_cdr_files(path)
     names = [top.first_dialog_id for top, _ in files]
-    start = names.index(place.first_dialog_id) if place and place.first_dialog_id in names else 0
+    start = (
+        names.index(start_position.first_dialog_id)
+        if start_position and start_position.first_dialog_id in names
+        else 0
+    )
     for top, file in files[start:]:
-        if place and top.first_call_end_ms < place.first_call_end_ms and file != path:
+        if (
+            start_position
+            and top.first_call_end_ms < start_position.first_call_end_ms
+            and file != path
+        ):
             continue
-        position = place.position if place and place.first_dialog_id == top.first_dialog_id else 0
+        position = (
+            start_position.position
+            if start_position and start_position.first_dialog_id == top.first_dialog_id
+            else 0
+        )
         with file.open("rb") as opened:
             opened.seek(position)
             lines = opened.read(BLOCK_BYTES).split(b"\n")[:-1][:CDRS_PER_TRANSACTION]
         if lines:
-            place = top._replace(position=position + sum(map(len, lines)) + len(lines))
-            return [detail for line in lines if (detail := parse_cdr_line(line))], place
-    return [], place
+            start_position = top._replace(position=position + sum(map(len, lines)) + len(lines))
+            return [detail for line in lines if (detail := parse_cdr_line(line))], start_position
+    return [], start_position
 
 
 def _list_cdr_files(path: Path) -> list[tuple[CdrFilePosition, Path]]:
@@ -85,27 +97,27 @@ def _list_cdr_files(path: Path) -> list[tuple[CdrFilePosition, Path]]:
 
 
 def _cdr_to_row(
-    detail: CdrFields, table: Table, clock: DatabaseClock, ascii_only: bool
+    cdr: CdrFields, table: Table, clock: DatabaseClock, ascii_only: bool
 ) -> dict[str, Any]:
     """Build the `acc` or `missed_calls` row for a CDR.
 
     Extra columns are filled from the CDR fields or variables of the same name. With `ascii_only`,
     text is escaped to ASCII.
     """
-    answered, ms_duration = detail["answer"], round(detail["duration"] * 1_000)
-    moment = answered or detail["end"]
+    answered, ms_duration = cdr["answer"], round(cdr["duration"] * 1_000)
+    moment = answered or cdr["end"]
     told: dict[str, Any] = {
-        **detail["variables"],
-        **detail,
+        **cdr["variables"],
+        **cdr,
         "method": "INVITE",
-        "from_tag": detail["caller_tag"],
-        "to_tag": detail["callee_tag"],
-        "callid": detail["call_id"],
-        "sip_code": str(detail["code"]),
-        "sip_reason": detail.get("phrase") or reason_phrase(detail["code"]).decode(),
+        "from_tag": cdr["caller_tag"],
+        "to_tag": cdr["callee_tag"],
+        "callid": cdr["call_id"],
+        "sip_code": str(cdr["code"]),
+        "sip_reason": cdr.get("phrase") or reason_phrase(cdr["code"]).decode(),
         "time": clock.to_datetime_string(int(moment)),
-        "created": clock.to_datetime_string(int(detail["start"])),
-        "setuptime": int(moment) - int(detail["start"]),
+        "created": clock.to_datetime_string(int(cdr["start"])),
+        "setuptime": int(moment) - int(cdr["start"]),
         "duration": -(-ms_duration // 1_000),  # round up to whole seconds, as OpenSIPS does
         "ms_duration": ms_duration,
     }
@@ -129,7 +141,7 @@ class CdrTableWriter:
         self._child = child
         dialog = child.config.dialog
         self._path = dialog.cdr_file if dialog.cdr_tables else None
-        self._due = dict.fromkeys(databases, 0.0)
+        self._next_poll_at = dict.fromkeys(databases, 0.0)
         # the file's inode and size when each database last caught up
         self._caught_up_at: dict[Database, tuple[int, int]] = {}
         # by database and table name: a description of the columns, and the table built from it
@@ -142,10 +154,10 @@ class CdrTableWriter:
         Return True if more CDRs may be waiting.
         """
         more = False
-        for database, at in self._due.items():
+        for database, at in self._next_poll_at.items():
             if self._path is None or now < at or not database.is_available():
                 continue
-            self._due[database] = now + POLL_INTERVAL_S
+            self._next_poll_at[database] = now + POLL_INTERVAL_S
             try:
                 file = self._path.stat()
                 if self._caught_up_at.get(database) == (file.st_ino, file.st_size):
@@ -155,12 +167,12 @@ class CdrTableWriter:
                 has_written = self._write_batch(database)
                 self.failures.pop(database, None)
                 if has_written:
-                    self._due[database] = now
+                    self._next_poll_at[database] = now
                     more = True
                 else:
                     self._caught_up_at[database] = (file.st_ino, file.st_size)
             except SqlStatementRejected as error:
-                self._due[database] = now + REJECTED_RETRY_S
+                self._next_poll_at[database] = now + REJECTED_RETRY_S
                 self.failures[database] = str(error)
                 self._child.log.error(
                     "cannot write CDRs, will retry", database=database.name, reason=error
@@ -179,9 +191,9 @@ class CdrTableWriter:
         try:
             return database.run_in_transaction(self._copy_batch)
         except SqlStatementRejected:
-            return database.run_in_transaction(partial(self._copy_batch, plainly=True))
+            return database.run_in_transaction(partial(self._copy_batch, ascii_only=True))
 
-    def _copy_batch(self, connection: Connection, plainly: bool = False) -> bool:
+    def _copy_batch(self, connection: Connection, ascii_only: bool = False) -> bool:
         assert self._path is not None
         node = self._child.config.node.id
         schema.accounted.create(connection, checkfirst=True)
@@ -197,7 +209,7 @@ class CdrTableWriter:
         details, place = read_next_cdrs(self._path, noted)
         if place is None or place == noted:  # foreign lines also advance the position
             return False
-        for table, rows in self._rows_by_table(connection, details, plainly):
+        for table, rows in self._rows_by_table(connection, details, ascii_only):
             # A bulk insert uses the columns of its first row, and calls differ in their variables.
             for _, alike in groupby(rows, key=tuple):
                 connection.execute(insert(table), list(alike))
@@ -210,15 +222,15 @@ class CdrTableWriter:
         return True
 
     def _rows_by_table(
-        self, connection: Connection, details: list[CdrFields], plainly: bool
+        self, connection: Connection, cdrs: list[CdrFields], ascii_only: bool
     ) -> Iterator[tuple[Table, list[dict[str, Any]]]]:
         clock = DatabaseClock(connection.dialect)
         clock.query_time(connection)
         tables = {name: self._reflect_table(connection, name) for name in ("acc", "missed_calls")}
         rows = []
-        for each in details:
+        for each in cdrs:
             name = "missed_calls" if each["answer"] is None else "acc"
-            rows.append(CdrRow(each, name, _cdr_to_row(each, tables[name], clock, plainly)))
+            rows.append(CdrRow(each, name, _cdr_to_row(each, tables[name], clock, ascii_only)))
         if self._child.config.is_content_replicated("dialogs"):
             rows = select_new_rows(connection, tables, rows)
         for name, table in tables.items():

@@ -32,9 +32,10 @@ class CircuitBreaker:
     """
 
     def __init__(self, uniform: Callable[[], float]) -> None:
-        self._uniform = uniform  # jitter from 0 to 1, so that nodes do not all reconnect at once
+        # jitter from 0 to 1, so that nodes do not all reconnect at once
+        self._random_jitter = uniform
         self.failures = 0
-        self.streak = 0
+        self.failure_streak = 0
         self.failed_at = 0.0
         self.retry_at = 0.0
         self.allowed = True  # set by the operator with db_set
@@ -53,11 +54,13 @@ class CircuitBreaker:
 
     def record_failure(self, now: float) -> None:
         """Record a failure and schedule the next attempt with exponential backoff."""
-        self.streak = self.streak + 1 if now - self.failed_at < FAILURE_STREAK_S else 1
-        delay = min(MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2.0 ** min(self.streak - 1, 10))
+        self.failure_streak = (
+            self.failure_streak + 1 if now - self.failed_at < FAILURE_STREAK_S else 1
+        )
+        delay = min(MAX_BACKOFF_S, INITIAL_BACKOFF_S * 2.0 ** min(self.failure_streak - 1, 10))
         self.failures += 1
         self.failed_at = now
-        self.retry_at = now + delay * (0.5 + self._uniform() / 2)
+        self.retry_at = now + delay * (0.5 + self._random_jitter() / 2)
 
     def reset_backoff(self) -> None:
         """Allow an immediate retry (`db_set ... ignore_retries`)."""

@@ -16,7 +16,7 @@ from sqlalchemy.pool import NullPool
 from sqlalchemy.sql.expression import Executable
 
 from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
-from proxy.limits.measures import SLOW_US
+from proxy.limits.measures import SLOW_THRESHOLD_US
 from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable, MonitoredDatabase, ReadOnlyDatabase
@@ -32,16 +32,16 @@ from workers.storage.row_writer import dialect_family
 CONNECT_TIMEOUT_S: Final = 2
 # below [workers] hang_seconds, so a hung database does not get the process killed
 STATEMENT_TIMEOUT_S: Final = 4
-RETRIES: Final = 5
+MAX_TRANSACTION_ATTEMPTS: Final = 5
 RETRY_WINDOW_S: Final = 2.0  # no retries after this long, so that the heartbeat stays current
 MAX_IDLE_S: Final = 30.0  # a firewall may have dropped a connection that was idle for longer
 # idle time within a transaction before the database rolls it back
 IDLE_TRANSACTION_TIMEOUT_S: Final = 5
 LOCK_WAIT_TIMEOUT_S: Final = 1  # wait for rows locked by another transaction
 SQLITE_BUSY_MS: Final = 1_000
-SQLITE_STEPS: Final = 10_000  # SQLite VM steps between deadline checks
+SQLITE_STEPS_PER_CHECK: Final = 10_000  # SQLite VM steps between deadline checks
 WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
-SLOW_QUERY_S: Final = SLOW_US / 1_000_000
+SLOW_QUERY_S: Final = SLOW_THRESHOLD_US / 1_000_000
 STARTED_AT_KEY: Final = "began"  # key in `connection.info` for a statement's start time
 DRIVERS: Final = {"mysql": "mysqldb", "mariadb": "mysqldb", "postgresql": "psycopg"}
 ROLE_CHECK_S: Final = 1.0  # interval between checks whether a server is read-only
@@ -105,7 +105,7 @@ class Database(MonitoredDatabase):
         super().__init__(redact_url(self.url), log)
         self.runs_policy_sql = reading or runs_policy_sql
         self.engine = make_engine(self.url, reading)
-        self._reading = reading
+        self._is_read_connection = reading
         self.autocommits = False  # True: `run_in_transaction` saves the BEGIN and the COMMIT
         self._session_limits = ""  # the last SET statement on the current MySQL connection
         self._next_role_check_at = inf if self.engine.dialect.name == "sqlite" else 0.0
@@ -114,7 +114,7 @@ class Database(MonitoredDatabase):
                 event.listen(self.engine, moment, lambda *_: heartbeat())
         self._connection: Connection | None = None
         self._used_at = 0.0
-        self._at_commit = False
+        self._is_committing = False
         self._has_written = False  # whether the current transaction modifies data
         event.listen(self.engine, "before_cursor_execute", self._on_statement)
 
@@ -123,16 +123,16 @@ class Database(MonitoredDatabase):
     ) -> Result:
         """Run `work` in a transaction, retrying after a conflict with another transaction.
 
-        Raise Unavailable if the database is down and `SqlStatementRejected` if it rejects a
-        statement. With `read_only`, the work is a read-only query and is not retried after a
-        timeout. Raise ReadOnlyDatabase, a kind of Unavailable, if the work writes to a read-only
-        server.
+        With `read_only`, the work is a query and is not retried after a timeout. Raise
+        `DatabaseUnavailable` if the database is down, its subclass `ReadOnlyDatabase` if the work
+        writes to a read-only server, and `SqlStatementRejected` if the database rejects a
+        statement.
         """
         if not self.is_available():
             raise DatabaseUnavailable(self.last_error)
         until = time.monotonic() + RETRY_WINDOW_S
         self._has_written = False
-        for attempt in range(1, RETRIES + 1):
+        for attempt in range(1, MAX_TRANSACTION_ATTEMPTS + 1):
             try:
                 result = self._attempt(work)
             # SQLite cannot store integers above 64 bits; a stored text may be invalid
@@ -141,7 +141,7 @@ class Database(MonitoredDatabase):
             except UnicodeEncodeError as error:  # the URL's `charset` cannot encode the text
                 raise UnsupportedCharacters(str(error)) from None
             except SQLAlchemyError as error:
-                if is_read_only_error(error) and not self._reading:
+                if is_read_only_error(error) and not self._is_read_connection:
                     self._on_role_checked(is_read_only=True)
                     raise ReadOnlyDatabase(self.last_error) from None
                 fault = self._classify_error(error, read_only)
@@ -151,7 +151,7 @@ class Database(MonitoredDatabase):
                     raise EXCEPTION_BY_ERROR_KIND[fault](self.last_error) from None
                 if (
                     fault is DatabaseErrorKind.UNAVAILABLE
-                    or attempt == RETRIES
+                    or attempt == MAX_TRANSACTION_ATTEMPTS
                     or time.monotonic() > until
                 ):
                     break
@@ -192,7 +192,7 @@ class Database(MonitoredDatabase):
 
     def _on_role_checked(self, is_read_only: bool) -> None:
         self._next_role_check_at = time.monotonic() + ROLE_CHECK_S
-        if is_read_only and not self._reading:
+        if is_read_only and not self._is_read_connection:
             # Behind a load balancer or a virtual IP, a new connection may reach the new primary.
             self.drop_connection()
         self._set_read_only(is_read_only)
@@ -239,7 +239,7 @@ class Database(MonitoredDatabase):
         until = time.monotonic() + seconds
         driver: Any = connection.connection.driver_connection
         if self.url.get_backend_name() == "sqlite":
-            driver.set_progress_handler(lambda: time.monotonic() > until, SQLITE_STEPS)
+            driver.set_progress_handler(lambda: time.monotonic() > until, SQLITE_STEPS_PER_CHECK)
             return
         milliseconds = max(1, round(seconds * 1_000))
         if dialect_family(connection.dialect) == "postgresql":
@@ -289,7 +289,7 @@ class Database(MonitoredDatabase):
             except SQLAlchemyError as error:
                 is_silent = time.monotonic() >= began + CONNECT_TIMEOUT_S
                 if (
-                    self._at_commit
+                    self._is_committing
                     or is_silent
                     or classify_database_error(error) is not DatabaseErrorKind.UNAVAILABLE
                 ):
@@ -303,7 +303,7 @@ class Database(MonitoredDatabase):
     def _run_and_commit(
         self, connection: Connection, work: Callable[[Connection], Result]
     ) -> Result:
-        self._at_commit = False
+        self._is_committing = False
         if self.autocommits:
             result = work(connection)
             self._used_at = time.monotonic()
@@ -313,7 +313,7 @@ class Database(MonitoredDatabase):
         with connection.begin():
             result = work(connection)
             # if the commit fails, it is unknown whether the data was written
-            self._at_commit = True
+            self._is_committing = True
         self._used_at = time.monotonic()
         return result
 
@@ -364,9 +364,9 @@ def _postgresql_engine(url: URL, reading: bool, longest_s: int) -> Engine:
         url,
         reading,
         longest_s,
-        connect_s=CONNECT_TIMEOUT_S,
-        silence_s=IDLE_TRANSACTION_TIMEOUT_S,
-        locked_s=LOCK_WAIT_TIMEOUT_S,
+        connect_timeout_s=CONNECT_TIMEOUT_S,
+        idle_transaction_s=IDLE_TRANSACTION_TIMEOUT_S,
+        lock_wait_s=LOCK_WAIT_TIMEOUT_S,
     )
 
 

@@ -96,7 +96,9 @@ _MYSQL_KIND_BY_CODE: Final = {
 _SQLITE_KIND_BY_CODE: Final = {
     code: fault for fault, codes in _SQLITE_CODES.items() for code in codes
 }
-_SQLITE_SCHEMA: Final = re.compile(r"no such (table|column)|has no column|ON CONFLICT clause")
+_SQLITE_SCHEMA_ERROR_PATTERN: Final = re.compile(
+    r"no such (table|column)|has no column|ON CONFLICT clause"
+)
 
 
 def classify_database_error(error: SQLAlchemyError) -> DatabaseErrorKind:
@@ -110,7 +112,7 @@ def classify_database_error(error: SQLAlchemyError) -> DatabaseErrorKind:
     if error.connection_invalidated:
         return DatabaseErrorKind.UNAVAILABLE
     if isinstance(error.orig, sqlite3.Error):
-        if _SQLITE_SCHEMA.search(str(error.orig)):
+        if _SQLITE_SCHEMA_ERROR_PATTERN.search(str(error.orig)):
             return DatabaseErrorKind.SCHEMA
         # The low byte is the primary result code. Errors raised by the driver itself have no code.
         code = getattr(error.orig, "sqlite_errorcode", sqlite3.SQLITE_ERROR)

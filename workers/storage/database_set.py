@@ -65,7 +65,7 @@ class DatabaseSet:
             for kind, stores in ((KeyValueServerGroup, shared), (DatabaseGroup, others))
             if stores
         ]
-        self.queued_until = 0  # Unix time up to which all changes have been queued
+        self.changes_queued_until = 0  # Unix time up to which all changes have been queued
         self._round_robin_index = 0
         # In the other modes, the mirror of `location` imports Kamailio's contacts.
         self._is_import_pending = settings.mode == NO_DB
@@ -73,7 +73,8 @@ class DatabaseSet:
     # -- Queries ---------------------------------------------------------------------------------
 
     def fetch_rows(self, statement: Executable, **values: Any) -> Sequence[Any]:
-        """Run a query on the first database that responds. Raise Unavailable if none does.
+        """Run a query on the first database that responds; raise `DatabaseUnavailable` if none
+        does.
 
         Without any SQL database, the result is empty.
         """
@@ -84,7 +85,7 @@ class DatabaseSet:
     def run_in_transaction(
         self, work: Callable[[Connection], Result], writes: bool = True
     ) -> Result:
-        """Run a transaction on the first available database. Raise Unavailable if there is none.
+        """Run a transaction on the first available database, or raise `DatabaseUnavailable`.
 
         Read-only servers are used only if `writes` is False.
         """
@@ -96,7 +97,9 @@ class DatabaseSet:
 
         return self._run_with_failover(run, rotate=False)
 
-    def _run_with_failover(self, ask: Callable[[Database], Result], rotate: bool = True) -> Result:
+    def _run_with_failover(
+        self, operation: Callable[[Database], Result], rotate: bool = True
+    ) -> Result:
         order = self.databases
         if self.policy == "round-robin" and rotate:
             self._round_robin_index = (self._round_robin_index + 1) % len(order)
@@ -106,7 +109,7 @@ class DatabaseSet:
         reason = DatabaseUnavailable("no database is available")
         for database in order:
             try:
-                return ask(database)
+                return operation(database)
             except DatabaseUnavailable as error:
                 reason = error
         raise reason
@@ -226,7 +229,7 @@ class DatabaseSet:
         Return True if all of those databases now have the changes.
         """
         group = next(each for each in self.groups if each.mirrors_any_table({table_id}))
-        return group.flush(table_id, self.queued_until)
+        return group.flush(table_id, self.changes_queued_until)
 
     def pop_rejected_writes(self) -> set[int]:
         """Return and clear the registration writes that every database in use has rejected.
@@ -256,7 +259,11 @@ class DatabaseSet:
             (LOCATION, min, settings.max_registration_seconds),
             (DIALOGS, max, settings.dialog.default_timeout),
         ):
-            whole = [each.complete_at for each in self.mirrored_tables if each.table_id == table_id]
+            whole = [
+                each.written_until_time
+                for each in self.mirrored_tables
+                if each.table_id == table_id
+            ]
             if whole:
                 told = all_of(whole) - IN_FLIGHT_MARGIN_S
                 found[str(table_id)] = record_version_for_time(max(told, now - longest, 0))

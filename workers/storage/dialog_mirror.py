@@ -21,7 +21,12 @@ from proxy.dialog.rows import (
 )
 from proxy.dialog.store import dialog_record_version as stored_version
 from proxy.errors import CorruptRecord, ShmError
-from proxy.registrar.row_differences import IN_DOUBT, NO_ROWS, RowChanges, make_known_rows
+from proxy.registrar.row_differences import (
+    DIGEST_COMMIT_UNKNOWN,
+    NO_ROWS,
+    RowChanges,
+    make_known_rows,
+)
 from proxy.registrar.rows import Row
 from proxy.shm.continuity import complete_since_ms
 from proxy.shm.dialog_table import DialogTable
@@ -37,7 +42,7 @@ from workers.tables.dialogs import add_dialog_to_profiles, dialog_intervals
 
 ROWS_PER_PAGE: Final = 1_000  # rows may be large
 MAX_CLOCK_LEAD_S: Final = 86_400
-RETRY_S: Final = 15.0  # delay before retrying a table with the wrong schema
+BAD_SCHEMA_RETRY_S: Final = 15.0  # delay before retrying a table with the wrong schema
 
 
 class DialogSqlMirror(SqlMirror):
@@ -83,9 +88,12 @@ class DialogSqlMirror(SqlMirror):
             return RowChanges([], had, [], None) if had else None
         version = stored_version(payload)
         if version < self.shutdown_version and not had:
-            self._forget_ended(key, version)
+            self._drop_ended_dialog(key, version)
             return None
-        if list(had.values()) == [version] and self.known[key].static_digest != IN_DOUBT:
+        if (
+            list(had.values()) == [version]
+            and self.known[key].static_digest != DIGEST_COMMIT_UNKNOWN
+        ):
             return None
         try:
             row = dialog_row(decode(key, payload))
@@ -96,7 +104,7 @@ class DialogSqlMirror(SqlMirror):
         gone = {each: known for each, known in had.items() if each != identity or known > version}
         return RowChanges([row], gone, [], make_known_rows([(identity, version)]))
 
-    def _forget_ended(self, key: bytes, version: int) -> None:
+    def _drop_ended_dialog(self, key: bytes, version: int) -> None:
         """Drop a dialog from memory because its row was deleted while this node was stopped.
 
         The missing row shows that the call has ended.
@@ -122,7 +130,7 @@ class DialogSqlMirror(SqlMirror):
         if self.is_in_sync or not self.retry_at:
             self.child.log.error("dialogs not written", database=self.database.name, error=error)
         self.discard_known_state()
-        self.retry_at = time.monotonic() + RETRY_S
+        self.retry_at = time.monotonic() + BAD_SCHEMA_RETRY_S
         return DatabaseUnavailable(str(error))
 
     def escape_row_to_ascii(self, row: Row) -> Row:
@@ -138,7 +146,7 @@ class DialogSqlMirror(SqlMirror):
         changed = super().reconcile_with_database()
         for key, known in list(self.known.items()) if self.needs_rewrite else ():
             if self._is_active(self.table.read_with_stamp(key)[0]):
-                self.known[key] = known._replace(static_digest=IN_DOUBT)
+                self.known[key] = known._replace(static_digest=DIGEST_COMMIT_UNKNOWN)
         self.needs_rewrite = False
         return changed
 
@@ -168,7 +176,9 @@ class DialogSqlMirror(SqlMirror):
         rows = self.known.get(record.key, NO_ROWS).versions_by_row_id | dict(
             _row_id_and_version(row)
         )
-        rest = 0 if record.db_id in rows else IN_DOUBT  # version 0.1.0 used its own row ids
+        rest = (
+            0 if record.db_id in rows else DIGEST_COMMIT_UNKNOWN
+        )  # version 0.1.0 used its own row ids
         known = make_known_rows(rows.items(), rest)
         if known != self.known.get(record.key):
             self.known[record.key] = known
@@ -192,7 +202,7 @@ class DialogSqlMirror(SqlMirror):
             elif payload is None and self._has_ended(record):
                 return False
             if not record.version:
-                self._adopt(record, now, floor)
+                self._take_ownership(record, now, floor)
             confirm_without_ack(record)  # the ACK reaches the callee before it reaches the database
             record.next_check_at = next_check_time(
                 record, now, dialog_intervals(self.child.config.dialog)
@@ -220,14 +230,14 @@ class DialogSqlMirror(SqlMirror):
         """
         return record.node == self.node and 0 < complete_since_ms(self.table) <= record.created_ms
 
-    def _adopt(self, record: DialogRecord, now: int, floor: int) -> None:
+    def _take_ownership(self, record: DialogRecord, now: int, version_floor: int) -> None:
         """Make this node the owner of a dialog loaded from a row that OpenSIPS wrote.
 
-        The record gets a new version that is higher than `floor`.
+        The record gets a new version that is higher than `version_floor`.
         """
         record.node = record.node or self.node
         record.owner_node = self.node
-        record.version = self.clock.next_version(now * 1_000, floor)
+        record.version = self.clock.next_version(now * 1_000, version_floor)
 
 
 def _row_id_and_version(row: Row) -> list[tuple[int, int]]:

@@ -55,13 +55,14 @@ def compute_document_version(record: bytes) -> bytes:
     )
 
 
-def has_newer_contact(version: bytes, known: bytes) -> bool:
-    """Return True if the document version `version` has a newer contact change than `known`.
+def has_newer_contact(version: bytes, known_version: bytes) -> bool:
+    """Return True if the document version `version` has a newer contact change than
+    `known_version`.
 
     Both are version strings of an AoR's JSON document, which start with the version of its newest
     contact.
     """
-    return version[:NEWEST_VERSION_DIGITS] > known[:NEWEST_VERSION_DIGITS]
+    return version[:NEWEST_VERSION_DIGITS] > known_version[:NEWEST_VERSION_DIGITS]
 
 
 def read_document_version(document: bytes) -> bytes:
@@ -69,11 +70,13 @@ def read_document_version(document: bytes) -> bytes:
     return document[len(DOCUMENT_PREFIX) : len(DOCUMENT_PREFIX) + VERSION_DIGITS]
 
 
-def encode_location_document(record: bytes, version: bytes, longest_s: int) -> LocationDocument:
+def encode_location_document(
+    record: bytes, version: bytes, max_registration_s: int
+) -> LocationDocument:
     """Build the JSON document that stores a valid location record in a key-value database.
 
-    `longest_s` is the maximum registration time, which determines how long removed contacts are
-    remembered.
+    `max_registration_s` is the maximum registration time, which determines how long removed
+    contacts are remembered.
     """
     bindings = decode(record)
     contacts = {
@@ -83,7 +86,7 @@ def encode_location_document(record: bytes, version: bytes, longest_s: int) -> L
     }
     rest = orjson.dumps({"contacts": contacts, "record": b64encode(record).decode()})
     text = b'%s%s",%s' % (DOCUMENT_PREFIX, version, rest[1:])
-    return LocationDocument(version, text, _document_expiry(bindings, longest_s))
+    return LocationDocument(version, text, _document_expiry(bindings, max_registration_s))
 
 
 def decode_location_document(document: bytes) -> bytes | None:
@@ -95,7 +98,7 @@ def decode_location_document(document: bytes) -> bytes | None:
     return record if CODEC.is_valid_body(record) else None
 
 
-def _document_expiry(bindings: Iterable[Binding], longest_s: int) -> int:
+def _document_expiry(bindings: Iterable[Binding], max_registration_s: int) -> int:
     """Return a document's expiry time, or 0 if it has a permanent contact.
 
     A tombstone is kept for as long as the removed contact could have lived.
@@ -103,7 +106,7 @@ def _document_expiry(bindings: Iterable[Binding], longest_s: int) -> int:
     latest = 0
     for each in bindings:
         if each.flags & REMOVED:
-            latest = max(latest, each.version // VERSIONS_PER_SECOND + longest_s)
+            latest = max(latest, each.version // VERSIONS_PER_SECOND + max_registration_s)
         elif each.expires == 0:
             return 0
         else:

@@ -13,11 +13,11 @@ from typing import Any, Final
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
-from proxy.features.lookups.sql_query import PLACEHOLDER, Value
+from proxy.features.lookups.sql_query import PLACEHOLDER_PATTERN, SqlParameterValue
 
 MAX_PIPELINED_CHARACTERS: Final = 65_536  # far below the smallest `max_allowed_packet` in use
 
-Values = dict[str, Value]
+Values = dict[str, SqlParameterValue]
 ResultSet = tuple[Sequence[str], Iterable[Sequence[Any]]]  # column names, and rows as they arrive
 ResultSets = Generator[ResultSet, None, None]
 
@@ -40,9 +40,9 @@ def query_sqlite(
 
 
 def query_mysql(connection: Connection, statement: str, parameters: Sequence[Values]) -> ResultSets:
-    """Run a query for the first sets of values in one round trip, and yield each result.
+    """Run a query for several sets of parameter values in one round trip; yield each result.
 
-    The server stops at the first query that fails.
+    Only the leading sets may be run. The server stops at the first query that fails.
     """
     driver: Any = connection.connection.driver_connection
     dialect: Any = connection.dialect
@@ -73,10 +73,10 @@ def query_mysql(connection: Connection, statement: str, parameters: Sequence[Val
 
 
 def _bind_values(cursor: Any, statement: str, parameters: Sequence[Values]) -> list[str]:
-    """Return the statement with each set of values, which the driver escapes.
+    """Return the SQL statement once per set of parameter values, with the values escaped in it.
 
-    The list ends early when it is long enough, and before values that the driver rejects. Those
-    raise their exception once they are first, so that it fails no other query.
+    The list stops at a size limit, and before a set of values that the driver rejects. Such a set
+    raises its exception only when it is first in a later call, so that it fails no other query.
     """
     template = _mysql_template(statement)
     queries = [cursor.mogrify(template, parameters[0])]
@@ -96,13 +96,13 @@ def _bind_values(cursor: Any, statement: str, parameters: Sequence[Values]) -> l
 @lru_cache(maxsize=1_000)
 def _mysql_template(statement: str) -> str:
     """Replace each `:name` by the placeholder of the MySQL drivers."""
-    return PLACEHOLDER.sub(r"%(\1)s", statement.replace("%", "%%"))
+    return PLACEHOLDER_PATTERN.sub(r"%(\1)s", statement.replace("%", "%%"))
 
 
 @lru_cache(maxsize=1_000)
 def _sqlite_template(statement: str) -> tuple[str, list[str]]:
     """Replace each `:name` by a question mark; return the result and the names in order."""
-    return PLACEHOLDER.sub("?", statement), PLACEHOLDER.findall(statement)
+    return PLACEHOLDER_PATTERN.sub("?", statement), PLACEHOLDER_PATTERN.findall(statement)
 
 
 @contextmanager

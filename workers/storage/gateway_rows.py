@@ -16,7 +16,7 @@ import orjson
 
 from proxy.gateways.gateway import PROBE_ALWAYS, PROBE_NEVER, PROBE_WHILE_DOWN, GatewayEntry
 from proxy.gateways.route_table import MAX_PREFIX_DIGITS
-from proxy.gateways.routes import ALWAYS, Carrier, DynamicRoutingRule, WeightedNames
+from proxy.gateways.routes import ALWAYS_ACTIVE, Carrier, DynamicRoutingRule, WeightedNames
 from proxy.limits.bounds import GATEWAY_NAME_BYTES, MAX_GATEWAYS
 from proxy.registrar.domains import normalize_domain
 from workers.runtime.recurrence import parse_timerec
@@ -42,10 +42,10 @@ PROBE_MODES: Final = {0: PROBE_NEVER, 1: PROBE_WHILE_DOWN, 2: PROBE_ALWAYS}
 MAX_COLUMN_VALUE: Final = 1 << 30  # exclusive limit for numeric columns
 MAX_GROUP_ID: Final = 1 << 32
 _DIGIT_SEPARATORS: Final = re.compile(r"[\s()/'-]")  # separators that people write between digits
-_DIGITS: Final = re.compile(r"\+?[0-9*#]*")
+_DIGIT_PREFIX_PATTERN: Final = re.compile(r"\+?[0-9*#]*")
 # a number that a spreadsheet has rounded, such as 4.930123E+11
 _SCIENTIFIC_NOTATION: Final = re.compile(r"[0-9][0-9.]*E\+[0-9]+")
-_NAME: Final = re.compile(r"[A-Za-z][0-9A-Za-z+*#._-]*")
+_NAME_PREFIX_PATTERN: Final = re.compile(r"[A-Za-z][0-9A-Za-z+*#._-]*")
 
 
 class InvalidRowReport(NamedTuple):
@@ -79,13 +79,13 @@ class GatewayRowParser:
         # rows that were used although they refer to something unknown
         self.warnings: list[InvalidRowReport] = []
         self._listeners = listeners
-        self._names = set(names)
-        self._times: dict[str, int] = {}
+        self._gateway_names = set(names)
+        self._timerec_indexes: dict[str, int] = {}
 
     @property
     def time_recurrences(self) -> list[str]:
         """The distinct time recurrences (`timerec`), in the order of their indexes."""
-        return list(self._times)
+        return list(self._timerec_indexes)
 
     def parse_gateway_sets(
         self, table: str, rows: Iterable[Row]
@@ -100,9 +100,9 @@ class GatewayRowParser:
             if entry.name in names:
                 raise ValueError(f"duplicate gateway {entry.name}")
             entry = entry._replace(socket=self._resolve_socket(table, row, entry.socket))
-            if len(self._names) >= MAX_GATEWAYS and entry.name not in self._names:
+            if len(self._gateway_names) >= MAX_GATEWAYS and entry.name not in self._gateway_names:
                 raise ValueError(f"the limit of {MAX_GATEWAYS:,} gateways and carriers is reached")
-            self._names.add(entry.name)
+            self._gateway_names.add(entry.name)
             names.add(entry.name)
             found[number].append(entry)
 
@@ -201,11 +201,11 @@ class GatewayRowParser:
 
     def _timerec_index(self, text: str) -> int:
         if not text:
-            return ALWAYS
-        if text not in self._times:
+            return ALWAYS_ACTIVE
+        if text not in self._timerec_indexes:
             parse_timerec(text)
-            self._times[text] = len(self._times)
-        return self._times[text]
+            self._timerec_indexes[text] = len(self._timerec_indexes)
+        return self._timerec_indexes[text]
 
     def _resolve_socket(self, table: str, row: Row, text: str) -> str:
         """Return the listener address for the `socket` column of a gateway row.
@@ -234,10 +234,12 @@ class GatewayRowParser:
             self.warnings.append(InvalidRowReport(table, _row_id(row), reason))
         return known
 
-    def _parse_each_row(self, table: str, rows: Iterable[Row], take: Callable[[Row], None]) -> None:
+    def _parse_each_row(
+        self, table: str, rows: Iterable[Row], parse_row: Callable[[Row], None]
+    ) -> None:
         for row in rows:
             try:
-                take(row)
+                parse_row(row)
             except (KeyError, TypeError, ValueError) as error:
                 reason = f"no column {error}" if isinstance(error, KeyError) else str(error)
                 self.errors.append(InvalidRowReport(table, _row_id(row), reason))
@@ -357,7 +359,7 @@ def _parse_probe_mode(row: Row) -> int:
     return PROBE_MODES[mode]
 
 
-def _parse_gwlist(text: Any, known: set[str]) -> tuple[WeightedNames, list[str]]:
+def _parse_gwlist(text: Any, known_names: set[str]) -> tuple[WeightedNames, list[str]]:
     """Parse a gwlist such as `gw1=10,#carrier,gw2`.
 
     Return the known names with their weights, and the unknown names.
@@ -366,7 +368,7 @@ def _parse_gwlist(text: Any, known: set[str]) -> tuple[WeightedNames, list[str]]
     missing = []
     for part in _split_list(text):
         name, _, weight = map(str.strip, part.partition("="))
-        if name in known:
+        if name in known_names:
             found.append((name, _parse_integer(weight, 1, "weight")))
         else:
             missing.append(name)
@@ -398,9 +400,9 @@ def parse_prefix_column(row: Row, column: str) -> str:
     """Parse a prefix column: digits without separators ("33 1" gives 331), or a name prefix."""
     text = read_text_column(row, column)
     digits = _DIGIT_SEPARATORS.sub("", text)
-    if _DIGITS.fullmatch(digits) and ("(0)" not in text or digits == "0"):
+    if _DIGIT_PREFIX_PATTERN.fullmatch(digits) and ("(0)" not in text or digits == "0"):
         return digits
-    if _NAME.fullmatch(text):
+    if _NAME_PREFIX_PATTERN.fullmatch(text):
         return text
     raise ValueError(f"{column} {text!r} is not a valid number prefix: use digits only")
 
@@ -427,14 +429,14 @@ def _uri_column(row: Row, column: str) -> str:
         raise ValueError(f"{column} {value!r} {error}") from None
 
 
-def _parse_relay_socket(text: str, number: GroupId) -> str:
+def _parse_relay_socket(text: str, set_id: GroupId) -> str:
     """Convert an `rtpengine` socket such as `udp:192.0.2.7:2223=2` to a `[media]` relay entry.
 
-    `number` is the ID of the relay set that the row belongs to. Raise ValueError if the socket is
+    `set_id` is the ID of the relay set that the row belongs to. Raise ValueError if the socket is
     invalid.
     """
     try:
-        return str(normalize_relay_address(f"{number}{RELAY_SET_SEPARATOR}{text}", OPENSIPS_PORT))
+        return str(normalize_relay_address(f"{set_id}{RELAY_SET_SEPARATOR}{text}", OPENSIPS_PORT))
     except ValueError as error:
         raise ValueError(f"socket {text!r} {error}") from None
 

@@ -28,7 +28,7 @@ from proxy.gateways.routes import Carrier
 from proxy.shm.arena import Arena
 from proxy.storage.queries import StorageQuery
 from workers.runtime.child import ChildProcessContext, Commit
-from workers.runtime.gateways import ROUTING, gateway_snapshot_path
+from workers.runtime.gateways import DR_GATEWAYS_TABLE, gateway_snapshot_path
 from workers.runtime.media_relays import RELAYS_KEY
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
@@ -45,7 +45,7 @@ RELOAD_WAIT_S: Final = 5.0  # how long a reload waits for the tables that it add
 FETCH_BATCH_ROWS: Final = 1_000
 MAX_LOGGED_ROW_ERRORS: Final = 20  # row errors that are logged individually
 # a process that has just read the generation may still open the previous snapshot
-KEPT_SNAPSHOTS: Final = 2
+MAX_SNAPSHOT_FILES: Final = 2
 _KAMAILIO_ROUTING_TABLES: Final = {
     "dr_gateways": ("dr_gateways", kamailio_rows.convert_dr_gateway),
     "dr_carriers": ("dr_gw_lists", kamailio_rows.convert_dr_gateway_list),
@@ -77,8 +77,8 @@ class GatewayTableLoader:
         self._child = child
         # owned by the main loop; used only to check whether they are allowed
         self._databases = databases
-        self._table = child.tables.gateways
-        self._sets: Mapping[str, GatewaySetSettings] | None = None
+        self._gateway_state_table = child.tables.gateways
+        self._gateway_set_settings: Mapping[str, GatewaySetSettings] | None = None
         self._proposed_sets: Mapping[str, GatewaySetSettings] | None = None
         # includes the tables that a pending reload adds
         self._pending_tables: ConfiguredGatewayTables | None = None
@@ -90,7 +90,7 @@ class GatewayTableLoader:
         self.failure = ""  # why the last load was rejected
         # snapshots kept open so that other processes can open them
         self._snapshots: list[RouteTable] = []
-        self._table.set_loading_from_db(False)  # any previous loader has exited
+        self._gateway_state_table.set_loading_from_db(False)  # any previous loader has exited
         self._publish_last_snapshot()
 
     def _publish_last_snapshot(self) -> None:
@@ -106,10 +106,10 @@ class GatewayTableLoader:
                 self._snapshots.append(
                     RouteTable(Arena.open_exclusive(str(gateway_snapshot_path(folder, generation))))
                 )
-                self._table.publish_generation(generation)
+                self._gateway_state_table.publish_generation(generation)
                 return
 
-    def request_load(self, _question: StorageQuery) -> None:
+    def request_load(self, _query: StorageQuery) -> None:
         """Schedule a reload of the tables, as requested by a management command."""
         self._load_requested = True
 
@@ -120,14 +120,14 @@ class GatewayTableLoader:
         Only one load runs at a time.
         """
         described = configured_gateway_tables(self._child.config)
-        if described.gateway_sets is not self._sets:
-            self._sets = described.gateway_sets
+        if described.gateway_sets is not self._gateway_set_settings:
+            self._gateway_set_settings = described.gateway_sets
             self._load_requested |= described.has_tables
         if not self._load_requested or now < self._retry_at:
             return
         if self._thread is None or not self._thread.is_alive():
             self._load_requested = False
-            self._table.set_loading_from_db(True)
+            self._gateway_state_table.set_loading_from_db(True)
             args = (self._pending_tables or described,)
             self._thread = threading.Thread(target=self._run_loader_thread, args=args, daemon=True)
             self._thread.start()
@@ -163,29 +163,29 @@ class GatewayTableLoader:
 
         def commit() -> None:
             if coming == offered:
-                self._sets = offered.gateway_sets
+                self._gateway_set_settings = offered.gateway_sets
 
         return commit
 
-    def _run_loader_thread(self, described: ConfiguredGatewayTables) -> None:
+    def _run_loader_thread(self, configured: ConfiguredGatewayTables) -> None:
         try:
-            self._load(described)
+            self._load(configured)
         except Exception as error:  # noqa: BLE001 - a command may be waiting for this load
             self._child.log.error("cannot load gateways", reason=repr(error))
             self.failure = repr(error)
-            self._table.count_db_load_attempt()
+            self._gateway_state_table.count_db_load_attempt()
         finally:
-            self._last_loaded = described
-            self._table.set_loading_from_db(False)
+            self._last_loaded = configured
+            self._gateway_state_table.set_loading_from_db(False)
 
-    def _load(self, described: ConfiguredGatewayTables) -> None:
-        for own in self._databases:
-            if not own.breaker.allowed:
+    def _load(self, configured: ConfiguredGatewayTables) -> None:
+        for shared in self._databases:
+            if not shared.breaker.allowed:
                 continue
-            url = own.url.render_as_string(hide_password=False)
+            url = shared.url.render_as_string(hide_password=False)
             database = Database(url, self._child.log, reading=True)
             try:
-                self._publish(database.run_in_transaction(self._make_read_transaction(described)))
+                self._publish(database.run_in_transaction(self._make_read_transaction(configured)))
                 self.failure = ""
                 break
             except DatabaseUnavailable:
@@ -199,57 +199,61 @@ class GatewayTableLoader:
         else:
             self._retry_at = time.monotonic() + RETRY_S
             self._load_requested = True
-        self._table.count_db_load_attempt()
+        self._gateway_state_table.count_db_load_attempt()
 
     def _make_read_transaction(
-        self, described: ConfiguredGatewayTables
+        self, configured: ConfiguredGatewayTables
     ) -> Callable[[Connection], LoadedGatewayTables]:
         config = self._child.config
-        return lambda connection: _read_gateway_tables(connection, described, config)
+        return lambda connection: _read_gateway_tables(connection, configured, config)
 
-    def _publish(self, read: LoadedGatewayTables) -> None:
-        self._write_snapshot(read.rules, read.metadata)
-        reader = read.parser
-        for mistake in reader.errors[:MAX_LOGGED_ROW_ERRORS]:
-            self._child.log.error("gateway row ignored", **mistake._asdict())
-        for loss in reader.warnings[:MAX_LOGGED_ROW_ERRORS]:
-            self._child.log.warning("gateway row used in part", **loss._asdict())
+    def _publish(self, loaded: LoadedGatewayTables) -> None:
+        self._write_snapshot(loaded.rules, loaded.metadata)
+        parser = loaded.parser
+        for row_error in parser.errors[:MAX_LOGGED_ROW_ERRORS]:
+            self._child.log.error("gateway row ignored", **row_error._asdict())
+        for row_warning in parser.warnings[:MAX_LOGGED_ROW_ERRORS]:
+            self._child.log.warning("gateway row used in part", **row_warning._asdict())
         self._child.log.info(
             "gateways loaded",
-            gateways=read.gateway_count,
-            prefixes=len(read.rules),
-            ignored=len(reader.errors),
+            gateways=loaded.gateway_count,
+            prefixes=len(loaded.rules),
+            ignored=len(parser.errors),
         )
 
     def _write_snapshot(
         self, rules: dict[tuple[int, bytes], bytes], metadata: dict[str, Any]
     ) -> None:
         folder: Path = self._child.config.node.runtime_dir
-        generation = self._table.snapshot_generation + 1
+        generation = self._gateway_state_table.snapshot_generation + 1
         path = gateway_snapshot_path(folder, generation)
         path.unlink(missing_ok=True)
         shown = orjson.dumps(metadata, default=_to_snapshot_tuple, option=orjson.OPT_NON_STR_KEYS)
         self._snapshots.append(
             RouteTable.create_table_file(str(path), rules, len(metadata["times"]), shown)
         )
-        self._table.publish_generation(generation)
-        del self._snapshots[:-KEPT_SNAPSHOTS]
-        gateway_snapshot_path(folder, generation - KEPT_SNAPSHOTS).unlink(missing_ok=True)
+        self._gateway_state_table.publish_generation(generation)
+        del self._snapshots[:-MAX_SNAPSHOT_FILES]
+        gateway_snapshot_path(folder, generation - MAX_SNAPSHOT_FILES).unlink(missing_ok=True)
 
 
-def _uses_new_table(each: GatewaySetSettings, held: GatewaySetSettings | None) -> bool:
+def _uses_new_table(new_set: GatewaySetSettings, old_set: GatewaySetSettings | None) -> bool:
     """Return True if a gateway set uses a table that it did not use before."""
-    return bool(each.table) and (held is None or held.table != each.table)
+    return bool(new_set.table) and (old_set is None or old_set.table != new_set.table)
 
 
-def _to_snapshot_tuple(each: GatewayEntry | Carrier) -> tuple[Any, ...]:
+def _to_snapshot_tuple(gateway_or_carrier: GatewayEntry | Carrier) -> tuple[Any, ...]:
     """Convert a gateway or carrier to the tuple that is stored in a snapshot."""
-    return each.legacy_fields if isinstance(each, GatewayEntry) else tuple(each)
+    return (
+        gateway_or_carrier.legacy_fields
+        if isinstance(gateway_or_carrier, GatewayEntry)
+        else tuple(gateway_or_carrier)
+    )
 
 
-def _snapshot_generation(book: Path) -> int:
+def _snapshot_generation(snapshot_path: Path) -> int:
     """Return the version number in the name of a gateway snapshot file, or 0 for any other file."""
-    number = book.stem.partition("-")[2]
+    number = snapshot_path.stem.partition("-")[2]
     return int(number) if number.isdigit() else 0
 
 
@@ -278,15 +282,15 @@ class _TableSource:
     @cached_property
     def lcr(self) -> kamailio_lcr.LcrTables | None:
         """Kamailio's `lcr_*` tables, if they replace a missing or empty `dr_gateways` table."""
-        if self._has_rows(ROUTING) or not self._has_rows("lcr_gw"):
+        if self._has_rows(DR_GATEWAYS_TABLE) or not self._has_rows("lcr_gw"):
             return None
         gateways, rules, targets = (
-            [*_iter_table_rows(self._connection, name)] for name in kamailio_lcr.TABLES
+            [*_iter_table_rows(self._connection, name)] for name in kamailio_lcr.LCR_TABLE_NAMES
         )
         return kamailio_lcr.LcrTables(gateways, rules, targets, int(time.time()))
 
     def _has_rows(self, table: str) -> bool:
-        if table not in self._kamailio.existing:
+        if table not in self._kamailio.existing_tables:
             return False
         return self._connection.execute(text(f"SELECT 1 FROM {table} LIMIT 1")).first() is not None
 
@@ -296,7 +300,7 @@ class _TableSource:
         The name is unchanged, except that Kamailio's `uacreg` replaces a missing or empty
         `registrant` table.
         """
-        if table != "registrant" or "uacreg" not in self._kamailio.existing:
+        if table != "registrant" or "uacreg" not in self._kamailio.existing_tables:
             return table
         return table if self._has_rows(table) else "uacreg"
 
@@ -304,20 +308,20 @@ class _TableSource:
         """Yield all rows of a table, with the columns that OpenSIPS has."""
         if table.startswith("dr_") and self.lcr is not None:
             return iter(self.lcr.rows[table])
-        if table not in _KAMAILIO_ROUTING_TABLES or ROUTING not in self._kamailio.names:
+        if table not in _KAMAILIO_ROUTING_TABLES or DR_GATEWAYS_TABLE not in self._kamailio.names:
             return _iter_table_rows(self._connection, table)
         name, convert = _KAMAILIO_ROUTING_TABLES[table]
         return map(convert, _iter_table_rows(self._connection, name))
 
 
 def _read_gateway_tables(
-    connection: Connection, described: ConfiguredGatewayTables, config: Config
+    connection: Connection, configured: ConfiguredGatewayTables, config: Config
 ) -> LoadedGatewayTables:
     """Read and parse all configured gateway tables, streaming the rules in batches."""
-    sets, listeners = described.gateway_sets, config.listen.by_transport
+    sets, listeners = configured.gateway_sets, config.listen.by_transport
     contact_address = str(config.listen.udp[0].advertised or config.listen.udp[0])
     own = [name for each in sets.values() for name in each.members]
-    is_routed = any(each.table == ROUTING for each in sets.values())
+    is_routed = any(each.table == DR_GATEWAYS_TABLE for each in sets.values())
     source = _TableSource(connection)
     carriers = [*source.rows("dr_carriers")] if is_routed else []
     reader = GatewayRowParser(
@@ -328,14 +332,14 @@ def _read_gateway_tables(
     groups: dict[str, dict[int, Any]] = {}
     said: dict[str, Any] = {"groups": groups, "carriers": {}, "users": {}}
     rules: dict[tuple[int, bytes], bytes] = {}
-    if described.uses_relay_table:
+    if configured.uses_relay_table:
         said[RELAYS_KEY] = reader.parse_media_relays(source.rows("rtpengine"))
     for title, group in sets.items():
         if not group.table:
             continue
         table = source.gateway_table(group.table)
         groups[title] = reader.parse_gateway_sets(table, source.rows(table))
-        if group.table == ROUTING:
+        if group.table == DR_GATEWAYS_TABLE:
             names = {entry.name for each in groups[title].values() for entry in each}
             said["carriers"] = reader.parse_carriers(carriers, names)
             said["users"] = reader.parse_user_groups(source.rows("dr_groups"))
@@ -357,9 +361,9 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
         kamailio = KamailioTables(connection)
         left_out: list[InvalidRowReport] = []
         losses = []
-        if "address" in kamailio.existing:
+        if "address" in kamailio.existing_tables:
             left_out += _address_row_errors(_iter_table_rows(connection, "address"))
-        if "dialplan" in kamailio.existing:
+        if "dialplan" in kamailio.existing_tables:
             left_out += _dialplan_row_errors(_iter_table_rows(connection, "dialplan"))
         described = configured_gateway_tables(config)
         if described.has_tables:

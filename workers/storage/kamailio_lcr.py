@@ -15,7 +15,7 @@ from typing import Final
 from proxy.gateways.routes import BY_WEIGHT
 from workers.storage.gateway_rows import InvalidRowReport, Row, read_text_column
 
-TABLES: Final = ("lcr_gw", "lcr_rule", "lcr_rule_target")
+LCR_TABLE_NAMES: Final = ("lcr_gw", "lcr_rule", "lcr_rule_target")
 _SIPS_SCHEME: Final = 2
 _TRANSPORTS: Final = {1: "udp", 2: "tcp", 3: "tls", 4: "sctp"}
 _CONDITION_COLUMNS: Final = ("from_uri", "request_uri", "mt_tvalue")
@@ -32,9 +32,9 @@ class LcrTables:
     ) -> None:
         self.errors: list[InvalidRowReport] = []
         self._carriers: dict[str, str] = {}  # name by gateway list
-        self._targets: dict[int, list[Row]] = defaultdict(list)  # by rule ID
+        self._targets_by_rule_id: dict[int, list[Row]] = defaultdict(list)  # by rule ID
         for target in sorted(targets, key=lambda each: (each["priority"], each["gw_id"])):
-            self._targets[target["rule_id"]].append(target)
+            self._targets_by_rule_id[target["rule_id"]].append(target)
         converted_rules = [*self._convert_rules(rules)]
         self.rows: dict[str, list[Row]] = {
             "dr_gateways": [_convert_gateway(row, now) for row in gateways],
@@ -67,7 +67,7 @@ class LcrTables:
 
     def _gateway_list(self, rules: list[Row]) -> list[str]:
         """Return the gateways and carriers of the rules for one prefix, in failover order."""
-        targets = [target for rule in rules for target in self._targets[rule["id"]]]
+        targets = [target for rule in rules for target in self._targets_by_rule_id[rule["id"]]]
         targets.sort(key=lambda each: each["priority"])
         names = []
         for _, group in groupby(targets, key=lambda each: each["priority"]):
@@ -80,8 +80,8 @@ class LcrTables:
         return names
 
 
-def _gateway_name(number: int) -> str:
-    return f"lcr{number}"
+def _gateway_name(gateway_id: int) -> str:
+    return f"lcr{gateway_id}"
 
 
 def _convert_gateway(row: Row, now: int) -> Row:

@@ -15,7 +15,7 @@ from proxy.storage.modes import NO_DB, NONE
 from workers.settings.sections import Config
 
 # Kamailio 5's version of each table whose name sipherd also uses.
-VERSIONS: Final = {
+KAMAILIO_TABLE_VERSIONS: Final = {
     "acc": 5,
     "address": 6,
     "dbaliases": 1,
@@ -58,17 +58,22 @@ class KamailioTables:
 
     def __init__(self, connection: Connection) -> None:
         inspector = inspect(connection)
-        self.existing = set(inspector.get_table_names())
-        self._columns = {name: inspector.get_columns(name) for name in self.existing & {*VERSIONS}}
+        self.existing_tables = set(inspector.get_table_names())
+        self._columns = {
+            name: inspector.get_columns(name)
+            for name in self.existing_tables & {*KAMAILIO_TABLE_VERSIONS}
+        }
         self.names = {name for name, marker in MARKER_COLUMNS.items() if self._has(name, marker)}
         if self._column_names("dr_gateways")[:1] == ["gwid"]:  # OpenSIPS starts with `id`
-            self.names |= self.existing & {"dr_gateways", "dr_rules"}
+            self.names |= self.existing_tables & {"dr_gateways", "dr_rules"}
         # A database of OpenSIPS may have borrowed a table, such as `dispatcher`.
         self.owns_database = self._owns_subscriber(
-            has_other_tables=bool(self.names - {"dispatcher"} or self.existing & EXCLUSIVE_TABLES)
+            has_other_tables=bool(
+                self.names - {"dispatcher"} or self.existing_tables & EXCLUSIVE_TABLES
+            )
         )
         if self.owns_database:
-            self.names |= self.existing & {"subscriber", *COMMON_TABLES}
+            self.names |= self.existing_tables & {"subscriber", *COMMON_TABLES}
 
     def _owns_subscriber(self, has_other_tables: bool) -> bool:
         """Return True if the database belongs to Kamailio, judging by its `subscriber` table.
@@ -106,7 +111,7 @@ class KamailioTables:
             ("location", writes_location, f'[storage] mode = "{NO_DB}"'),
             ("dialog", config.dialog.is_stored_in_database, f'[dialog] db_mode = "{NONE}"'),
         ):
-            is_missing = self.owns_database and table not in self.existing
+            is_missing = self.owns_database and table not in self.existing_tables
             if is_written and (table in self.names or is_missing):
                 yield f"sipherd does not write Kamailio's table {table}: set {remedy}"
 
@@ -120,9 +125,9 @@ class KamailioTables:
             name = table.name
             if name not in self.names:
                 continue
-            if versions.get(name) == number != VERSIONS[name]:
+            if versions.get(name) == number != KAMAILIO_TABLE_VERSIONS[name]:
                 yield (
-                    f"UPDATE version SET table_version = {VERSIONS[name]} "
+                    f"UPDATE version SET table_version = {KAMAILIO_TABLE_VERSIONS[name]} "
                     f"WHERE table_name = '{name}';"
                 )
             for column in self._columns[name]:

@@ -76,7 +76,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
     # -- Writing to the store --------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Write all pending changes. Raise Unavailable if the store is down."""
+        """Write all pending changes. Raise `DatabaseUnavailable` if the key-value store is down."""
         while self.pending:
             keys = list(islice(self.pending, BATCH_SIZE))
             self._write(keys)
@@ -110,7 +110,9 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
                 self.known.pop(key, None)  # so that the next write reads them again
         raise DatabaseUnavailable("too many concurrent writes to the same records")
 
-    def _needs_write(self, key: bytes, document: bytes, beside: dict[bytes, bytes]) -> bool:
+    def _needs_write(
+        self, key: bytes, document: bytes, unmerged_records: dict[bytes, bytes]
+    ) -> bool:
         """Merge a document from the key-value store into the in-memory location table.
 
         Return True if the document may lack data that this node has, so that it must be written
@@ -122,11 +124,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             theirs = CODEC.remove_expired_parts(
                 decode_location_document(document) or b"", *self._expiry_horizon(int(time.time()))
             )
-            self.known[key], beside[key] = read_document_version(document), theirs or b""
+            self.known[key], unmerged_records[key] = read_document_version(document), theirs or b""
             return True
 
     def _plan_writes(
-        self, keys: list[bytes], is_wanted: bool, beside: dict[bytes, bytes]
+        self, keys: list[bytes], is_wanted: bool, unmerged_records: dict[bytes, bytes]
     ) -> tuple[list[ConditionalDocumentWrite], list[bytes]]:
         """Decide which location records must be written to the key-value store.
 
@@ -140,8 +142,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             if record is None or binding_count(record) < 0:
                 self.known.pop(key, None)  # the document expires in the store by itself
                 continue
-            if beside.get(key):
-                record = CODEC.merge(beside[key], record)
+            if unmerged_records.get(key):
+                record = CODEC.merge(unmerged_records[key], record)
             version, known = compute_document_version(record), self.known.get(key, b"")
             if version == known:
                 continue
@@ -199,7 +201,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             self.known.pop(key, None)
         return ours is not None and (theirs is None or CODEC.merge(theirs, ours) is not theirs)
 
-    def _merge(self, key: bytes, theirs: bytes, now: int) -> bytes | None:
+    def _merge(self, key: bytes, stored_record: bytes, now: int) -> bytes | None:
         """Merge a location record from the key-value store into the in-memory table.
 
         The newer state of each contact wins, and expired contacts are dropped. Return the merged
@@ -210,7 +212,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             ours, stamp = self.table.read_with_stamp(key)
             if ours is not None and binding_count(ours) < 0:
                 ours = None
-            merged = theirs if ours is None else CODEC.merge(ours, theirs)
+            merged = stored_record if ours is None else CODEC.merge(ours, stored_record)
             if merged is ours:
                 return ours
             kept = CODEC.remove_expired_parts(merged, *horizon)
@@ -326,11 +328,11 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             yield True
 
     def record_written_until_time(self, moment: int) -> None:
-        """Ignore the time up to which all changes have been written to the key-value store.
+        """Do nothing, so that the in-memory location table keeps its tombstones.
 
-        Recording that time would let the in-memory location table drop its tombstones (markers of
-        removed contacts). It must keep them because, unlike an SQL database, a key-value store has
-        tombstones only inside its records.
+        Tombstones are markers of removed contacts. The base class records up to which time all
+        changes were written, which lets the table drop older ones. That would be wrong here
+        because, unlike an SQL database, a key-value store has tombstones only inside its records.
         """
 
 

@@ -20,7 +20,7 @@ from proxy.registrar.opensips_fields import OpensipsDataCache
 from proxy.registrar.record import binding_count
 from proxy.registrar.replica import BindingsCodec
 from proxy.registrar.row_differences import (
-    IN_DOUBT,
+    DIGEST_COMMIT_UNKNOWN,
     NO_ROWS,
     RowChanges,
     compute_row_changes,
@@ -74,7 +74,7 @@ MAX_CLOCK_LEAD_S: Final = 86_400  # a row further in the future comes from a wro
 LoadedBinding = tuple[int, int, Binding]  # row id, version and binding
 IN_FLIGHT_MARGIN_S: Final = 30  # a tombstone is timestamped before its commit makes it visible
 PURGE_INTERVAL_S: Final = 60
-RETRY_S: Final = 60.0
+TOMBSTONE_TABLE_RETRY_S: Final = 60.0
 _SELECT_KAMAILIO_PAGE: Final = text(
     f"SELECT * FROM location WHERE id > :after ORDER BY id LIMIT {statements.ROWS_PER_PAGE}"
 )
@@ -98,16 +98,16 @@ class ContactTombstoneTable:
         self.is_usable = False
         kind = dialect_family(database.engine.dialect)
         self._upsert = statements.upsert_tombstone(kind)
-        self._read_until = 0  # in database time
+        self._last_read_db_time = 0  # in database time
         self._next_purge_at = 0
         self._retry_at = 0.0
-        self._reason = ""  # why the table is unusable
-        self._seen: set[tuple[int, int]] = set()
+        self._unusable_reason = ""  # why the table is unusable
+        self._seen_tombstones: set[tuple[int, int]] = set()
 
     def find_or_create(self) -> None:
         """Find or create the tombstone table. On failure, mirroring continues without it."""
-        self._read_until = 0
-        self._seen.clear()
+        self._last_read_db_time = 0
+        self._seen_tombstones.clear()
         try:
             with self.database.engine.begin() as connection:
                 _ensure_tombstone_table(connection)
@@ -115,13 +115,13 @@ class ContactTombstoneTable:
             self._disable(database_error_text(error))
         else:
             self.is_usable = True
-            self._reason = ""
+            self._unusable_reason = ""
 
     def _disable(self, reason: str) -> None:
         self.is_usable = False
-        self._retry_at = time.monotonic() + RETRY_S
-        if reason != self._reason:
-            self._reason = reason
+        self._retry_at = time.monotonic() + TOMBSTONE_TABLE_RETRY_S
+        if reason != self._unusable_reason:
+            self._unusable_reason = reason
             self.child.log.warning(
                 "cannot share deleted registrations", reason=reason, remedy="sipherd db upgrade"
             )
@@ -164,9 +164,9 @@ class ContactTombstoneTable:
         except SqlStatementRejected as error:
             self._disable(str(error))
             return []
-        found = [row for row in rows if (row.id, row.version) not in self._seen]
-        self._seen = {(row.id, row.version) for row in rows}
-        self._read_until = now
+        found = [row for row in rows if (row.id, row.version) not in self._seen_tombstones]
+        self._seen_tombstones = {(row.id, row.version) for row in rows}
+        self._last_read_db_time = now
         return [(bytes(row.aor), bytes(row.record)) for row in found]
 
     def _read(self, connection: Connection) -> tuple[int, Any]:
@@ -175,7 +175,7 @@ class ContactTombstoneTable:
             before = now - self.child.config.max_registration_seconds
             connection.execute(statements.delete_old_tombstones(), {"before": before})
             self._next_purge_at = now + PURGE_INTERVAL_S
-        since = max(self._read_until - IN_FLIGHT_MARGIN_S, 0)
+        since = max(self._last_read_db_time - IN_FLIGHT_MARGIN_S, 0)
         return now, connection.execute(statements.select_tombstones(), {"since": since}).all()
 
 
@@ -231,7 +231,7 @@ class LocationSqlMirror(SqlMirror):
                 key for key in self.known if split_aor(key)[1] in (before, self.omitted_domain)
             ]
             for key in concerned:
-                self.known[key] = self.known[key]._replace(static_digest=IN_DOUBT)
+                self.known[key] = self.known[key]._replace(static_digest=DIGEST_COMMIT_UNKNOWN)
             self.queue_changed_keys(concerned)
 
     def compute_row_changes(self, key: bytes, payload: bytes | None) -> RowChanges | None:
@@ -318,11 +318,11 @@ class LocationSqlMirror(SqlMirror):
             self.refresh_resumes_at = time.monotonic() + REFRESH_SUSPEND_S
             raise RowChangedExternally
         if group.tombstones:
-            self._delete_unknown(connection, group.tombstones)
+            self._delete_rows_by_contact(connection, group.tombstones)
             self.tombstones.write(connection, group.tombstones)
         super().execute_batch(connection, group)
 
-    def _delete_unknown(self, connection: Connection, removed: list[Tombstone]) -> None:
+    def _delete_rows_by_contact(self, connection: Connection, removed: list[Tombstone]) -> None:
         """Delete the `location` rows of removed contacts whose row IDs this node does not know.
 
         Another node may have written such rows, so they are looked up by username.
@@ -343,7 +343,7 @@ class LocationSqlMirror(SqlMirror):
                     known = self._version_hex(each.version)
                     gone.append({"identity": row["contact_id"], "known": known})
         for some in split_into_write_chunks(gone, DELETE_CHUNK_ROWS):
-            connection.execute(self._delete, some)
+            connection.execute(self._delete_statement, some)
 
     def _write_records(self, keys: list[bytes]) -> None:
         with suppress(RowChangedExternally):
@@ -552,7 +552,7 @@ class LocationSqlMirror(SqlMirror):
             self.report_bad_record("row not loaded", key, error)
             return False
         rows.update({identity: version for identity, version, _ in loaded})
-        self.known[key] = make_known_rows(rows.items(), told=before.removal_version)
+        self.known[key] = make_known_rows(rows.items(), removal_version=before.removal_version)
         self.pending[key] = None  # the in-memory record may be newer
         return changed
 
@@ -566,7 +566,7 @@ class LocationSqlMirror(SqlMirror):
             if commit_bindings(self.table, key, stamp, merged):
                 return True
 
-    def _is_same_contact(self, one: Binding, other: Binding) -> bool:
-        if self.match_call_id and one.call_id != other.call_id and not one.flags & REMOVED:
+    def _is_same_contact(self, first: Binding, second: Binding) -> bool:
+        if self.match_call_id and first.call_id != second.call_id and not first.flags & REMOVED:
             return False
-        return binding_key(one) == binding_key(other)
+        return binding_key(first) == binding_key(second)

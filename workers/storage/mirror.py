@@ -36,7 +36,7 @@ from workers.storage.row_writer import (
 from workers.storage.shutdown_marker import consume_shutdown_marker
 from workers.system.clocks import wall_ms
 
-COUNTER_BITS: Final = 16
+VERSION_COUNTER_BITS: Final = 16
 RESCAN_ROWS: Final = 500  # rows read per rescan step
 RESCAN_RECORDS: Final = 2_000  # records checked per rescan step
 
@@ -77,12 +77,12 @@ class WriteBatch:
             yield piece
 
 
-def _rescan_database(mirror: SqlMirror, since: int) -> Iterator[bool]:
+def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
     """Reread a database table in steps to find how it differs from the in-memory table.
 
     Rows from other writers are loaded, and records whose rows are missing are queued to be written
-    again. `since` is the record version at the start of the scan. Rows with later versions may be
-    written during the scan, so they do not count as missing.
+    again. `start_version` is the record version at the start of the scan. Rows with later versions
+    may be written during the scan, so they do not count as missing.
 
     Other servers may have written to the database, or it may be a lagging replica or a restored
     backup. Each step reads only a few rows, because REGISTER responses wait for the writes between
@@ -104,7 +104,7 @@ def _rescan_database(mirror: SqlMirror, since: int) -> Iterator[bool]:
             there = [
                 (identity, version)
                 for identity, version in known.versions_by_row_id.items()
-                if version >= since or _sorted_contains(seen, identity)
+                if version >= start_version or _sorted_contains(seen, identity)
             ]
             if 2 * len(there) < len(known.row_ids_and_versions):
                 mirror.known[key] = make_known_rows(there, 0, known.removal_version)
@@ -137,9 +137,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         self.shutdown_version = 0
         (key,) = self.version_column.table.primary_key.columns
         self.id_column = key.name
-        self._as_bytes = isinstance(self.version_column.marker, bytes)
+        self._is_version_column_binary = isinstance(self.version_column.marker, bytes)
         self._writer = BulkRowUpserter(self.version_column, database.engine.dialect)
-        self._delete = delete_unless_newer(
+        self._delete_statement = delete_unless_newer(
             self.version_column, dialect_family(database.engine.dialect)
         )
 
@@ -177,12 +177,15 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
     def start_rescan(self) -> None:
         """Start an incremental rescan, which does not hold up pending writes."""
-        self.rescan_steps = _rescan_database(self, wall_ms() << COUNTER_BITS)
+        self.rescan_steps = _rescan_database(self, wall_ms() << VERSION_COUNTER_BITS)
 
     # -- Writing to the database -----------------------------------------------------------------
 
     def flush(self) -> None:
-        """Write all pending changes, one transaction per batch. Raise Unavailable if down."""
+        """Write all pending changes, one transaction per batch.
+
+        Raise `DatabaseUnavailable` if the database is down.
+        """
         while self.pending:
             keys = list(islice(self.pending, SCAN_BATCH))
             self._write_records(keys)
@@ -207,7 +210,8 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
                 self._write_as_ascii(keys[0])
 
     def _write_as_ascii(self, key: bytes) -> None:
-        """Write a record that the database has rejected again, row by row and escaped to ASCII.
+        """Retry a record that the database has rejected, writing it row by row and escaped to
+        ASCII.
 
         Rows that are still rejected are retried when the record next changes.
         """
@@ -221,7 +225,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
                 is_whole = False
                 self.on_write_rejected(key, piece, error)
         if is_whole:
-            self._update_known(group)
+            self._remember_written_rows(group)
 
     def on_write_rejected(self, key: bytes, piece: WriteBatch, error: SqlStatementRejected) -> None:
         """Log and count a row of the record `key` that the database has rejected."""
@@ -234,41 +238,41 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
             self.add_to_batch(group, key, self.table.read_with_stamp(key)[0])
         return group
 
-    def add_to_batch(self, group: WriteBatch, key: bytes, payload: bytes | None) -> None:
+    def add_to_batch(self, batch: WriteBatch, key: bytes, payload: bytes | None) -> None:
         """Add one record's row changes to a write batch."""
         found = self.compute_row_changes(key, payload)
         if found is not None:
-            group.rows += found.rows_to_write
-            group.tombstones += [(key, tombstone) for tombstone in found.unwritten_tombstones]
-            group.known[key] = found.known_rows_after
+            batch.rows += found.rows_to_write
+            batch.tombstones += [(key, tombstone) for tombstone in found.unwritten_tombstones]
+            batch.known[key] = found.known_rows_after
             for identity, version in found.rows_to_delete.items():
-                group.deleted.append({"identity": identity, "known": self._version_hex(version)})
+                batch.deleted.append({"identity": identity, "known": self._version_hex(version)})
 
-    def _commit(self, group: WriteBatch) -> None:
+    def _commit(self, batch: WriteBatch) -> None:
         """Commit a write batch, with rows in key order so that two nodes cannot deadlock."""
-        group.rows.sort(key=itemgetter(self.id_column))
-        group.refreshed.sort()
-        group.deleted.sort(key=itemgetter("identity"))
+        batch.rows.sort(key=itemgetter(self.id_column))
+        batch.refreshed.sort()
+        batch.deleted.sort(key=itemgetter("identity"))
         try:
             self.database.run_in_transaction(
-                lambda connection: self.execute_batch(connection, group)
+                lambda connection: self.execute_batch(connection, batch)
             )
         except BaseException as error:
             if not isinstance(error, RowChangedExternally):
                 self.counters.add(ids.STORAGE_FAILURES)
-            for key, known in group.known.items():
+            for key, known in batch.known.items():
                 self.known[key] = union_of_known_rows(self.known.get(key), known)
             if isinstance(error, SqlSchemaMismatch):
                 raise self.on_bad_schema(error) from None
             raise
-        self._update_known(group)
+        self._remember_written_rows(batch)
         self.counters.add(ids.STORAGE_TRANSACTIONS)
-        self.counters.add(ids.STORAGE_ROWS_WRITTEN, len(group.rows) + len(group.refreshed))
-        self.counters.add(ids.STORAGE_ROWS_DELETED, len(group.deleted))
+        self.counters.add(ids.STORAGE_ROWS_WRITTEN, len(batch.rows) + len(batch.refreshed))
+        self.counters.add(ids.STORAGE_ROWS_DELETED, len(batch.deleted))
 
-    def _update_known(self, group: WriteBatch) -> None:
+    def _remember_written_rows(self, batch: WriteBatch) -> None:
         """Remember which rows each record has in the database after a batch is written."""
-        for key, known in group.known.items():
+        for key, known in batch.known.items():
             if known is None:
                 self.known.pop(key, None)
             else:
@@ -277,13 +281,13 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
     def execute_batch(self, connection: Connection, group: WriteBatch) -> None:
         """Execute a write batch's deletes and upserts inside a transaction."""
         for some in split_into_write_chunks(group.deleted, DELETE_CHUNK_ROWS):
-            connection.execute(self._delete, some)
+            connection.execute(self._delete_statement, some)
         if group.rows:
             self._writer.upsert_rows(connection, group.rows)
 
     def _version_hex(self, version: int) -> str | bytes:
         digits = f"{version:016x}"
-        return digits.encode() if self._as_bytes else digits
+        return digits.encode() if self._is_version_column_binary else digits
 
     # -- Reading from the database ---------------------------------------------------------------
 
@@ -331,7 +335,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
 def record_version_for_time(seconds: int) -> int:
     """Return the record version (a timestamp) that a change made at this Unix time would have."""
-    return seconds * 1_000 << COUNTER_BITS
+    return seconds * 1_000 << VERSION_COUNTER_BITS
 
 
 def default_domain(child: ChildProcessContext) -> bytes:

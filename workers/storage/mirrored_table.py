@@ -46,14 +46,14 @@ class MirroredTable(Generic[StoredState]):
         # remaining steps of the rescan after an outage
         self.rescan_steps: Iterator[bool] = iter(())
         self.rejected_writes: set[int] = set()  # hashes of the changes that the database rejected
-        self.complete_at = 0  # Unix time at which the database last had all changes
+        self.written_until_time = 0  # Unix time at which the database last had all changes
         self.retry_at = 0.0
         self.next_poll_at = 0.0
 
     # -- Implemented for each kind of database ---------------------------------------------------
 
     def flush(self) -> None:
-        """Write all pending changes. Raise Unavailable if the database is down."""
+        """Write all pending changes. Raise `DatabaseUnavailable` if the database is down."""
         raise NotImplementedError
 
     def reconcile_with_database(self) -> int:
@@ -132,7 +132,7 @@ class MirroredTable(Generic[StoredState]):
 
     def record_written_until_time(self, moment: int) -> None:
         """Record that all changes up to the Unix time `moment` have been written."""
-        self.complete_at = moment
+        self.written_until_time = moment
 
     def continue_rescan(self) -> bool:
         """Run the next step of rereading the database after an outage; False when finished."""

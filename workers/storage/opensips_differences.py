@@ -1,4 +1,4 @@
-"""Finds signs in an OpenSIPS database that its users would notice a change with sipherd.
+"""Checks an OpenSIPS database for signs that sipherd would behave differently for its users.
 
 `sipherd db check` prints the findings. Each names the setting that restores the OpenSIPS behaviour.
 """
@@ -23,7 +23,7 @@ from workers.storage.kamailio_schema import KamailioTables
 from workers.storage.setup import run_in_db_transaction
 
 MAX_SAMPLED_ROWS: Final = 100_000  # rows examined per table
-ZONE_STEP_S: Final = 900  # a DATETIME has no zone, and zones differ by multiples of 15 minutes
+TIME_ZONE_STEP_S: Final = 900  # a DATETIME has no zone, and zones differ by multiples of 15 minutes
 MAX_HASH_BITS: Final = 24
 DEFAULT_HASH_SIZE: Final = 4_096
 
@@ -35,7 +35,7 @@ def find_opensips_differences(url: str, config: Config) -> list[str]:
 
     def work(connection: Connection) -> list[str]:
         kamailio = KamailioTables(connection)
-        have = kamailio.existing - (kamailio.names - {schema.subscriber.name})
+        have = kamailio.existing_tables - (kamailio.names - {schema.subscriber.name})
         return [
             sentence
             for table, habit in COMPATIBILITY_CHECKS
@@ -69,7 +69,9 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
     most = max(Counter((row.username, row.domain) for row in rows).values(), default=0)
     if most > settings.max_contacts:
         yield f"a user has {most} contacts: set [registrar] max_contacts = {most}"
-    short = sum(0 < _lifetime(row) % ZONE_STEP_S < settings.min_expires for row in rows)
+    short = sum(
+        0 < _apparent_lifetime_s(row) % TIME_ZONE_STEP_S < settings.min_expires for row in rows
+    )
     if short and settings.short_expires == "refuse":
         wish = f"less than {settings.min_expires} s"
         yield (
@@ -78,8 +80,11 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
         )
 
 
-def _lifetime(row: Any) -> int:
-    """Return a contact's registration time in seconds, off by the unknown UTC offset."""
+def _apparent_lifetime_s(row: Any) -> int:
+    """Return a contact's registration lifetime in seconds, as computed from its `location` row.
+
+    The result includes an unknown UTC offset, because a DATETIME column has no time zone.
+    """
     try:
         changed = row.last_modified
         if isinstance(changed, str):

@@ -18,7 +18,7 @@ from contextlib import suppress
 from math import ceil, inf
 from typing import Final, NamedTuple
 
-from proxy.features.lookups.sql_query import Value, decode_sql_query
+from proxy.features.lookups.sql_query import SqlParameterValue, decode_sql_query
 from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery
 from workers.runtime.child import ChildProcessContext
 from workers.storage.circuit_breaker import DatabaseUnavailable, ReadOnlyDatabase
@@ -37,11 +37,11 @@ MAX_QUERY_THREADS: Final = 4
 MAX_QUEUED_QUERIES: Final = 1_000
 MAX_BATCH: Final = 32
 SLOW_BATCH_S: Final = 0.1  # a query that takes longer, alone or as a batch, is not batched
-UNBATCHED_S: Final = 10.0  # for this long
+BATCHING_SUSPENDED_S: Final = 10.0  # for this long
 MAX_KNOWN_STATEMENTS: Final = 1_000
 PROBE_INTERVAL_S: Final = 0.25
 # The time limit is rounded up to this, so that it seldom has to be sent to the database again.
-LIMIT_STEP_S: Final = 0.1
+TIMEOUT_ROUNDING_S: Final = 0.1
 
 
 class PolicySqlJob(NamedTuple):
@@ -49,7 +49,7 @@ class PolicySqlJob(NamedTuple):
 
     query: StorageQuery
     statement: str
-    parameters: dict[str, Value]
+    parameters: dict[str, SqlParameterValue]
     deadline: float
 
 
@@ -81,7 +81,9 @@ class PolicySqlPool:
         self._queued_count = 0
         # Queued batches that can take more jobs, by kind, time limit and statement.
         self._open_batches: dict[tuple[int, float, str], Batch] = {}
-        self._batched_from: dict[str, float] = {}  # by statement; absent until it has run once
+        self._batching_allowed_at: dict[
+            str, float
+        ] = {}  # by statement; absent until it has run once
 
     def submit(self, query: StorageQuery) -> None:
         """Queue a policy's statement; fail it at once if it is malformed or the queue is full."""
@@ -103,7 +105,9 @@ class PolicySqlPool:
                 batch.append(job)
                 return
             batch = [job]
-            if query.kind != QueryKind.CHANGE and now >= self._batched_from.get(statement, inf):
+            if query.kind != QueryKind.CHANGE and now >= self._batching_allowed_at.get(
+                statement, inf
+            ):
                 self._open_batches[key] = batch
         self.batches.put(batch)
         if len(self.threads) < MAX_QUERY_THREADS:
@@ -133,7 +137,7 @@ class PolicySqlPool:
             jobs = [job for job in batch if job.deadline > began]  # the others have timed out
             if not jobs:
                 continue
-            seconds = ceil((jobs[-1].deadline - began) / LIMIT_STEP_S) * LIMIT_STEP_S
+            seconds = ceil((jobs[-1].deadline - began) / TIMEOUT_ROUNDING_S) * TIMEOUT_ROUNDING_S
             if jobs[0].query.kind == QueryKind.CHANGE:
                 results = [self.run_write(writers, jobs[0], jobs[0].deadline - began)]
             else:
@@ -164,18 +168,18 @@ class PolicySqlPool:
             }
         return batch
 
-    def _record_duration(self, statement: str, began: float) -> None:
-        """Allow or suspend the batching of a query that has just run."""
+    def _record_duration(self, statement: str, started_at: float) -> None:
+        """Suspend batching of an SQL statement that was slow; allow it after a fast first run."""
         now = time.monotonic()
-        if len(self._batched_from) >= MAX_KNOWN_STATEMENTS:
-            self._batched_from.clear()
-        if now - began > SLOW_BATCH_S:
-            self._batched_from[statement] = now + UNBATCHED_S
+        if len(self._batching_allowed_at) >= MAX_KNOWN_STATEMENTS:
+            self._batching_allowed_at.clear()
+        if now - started_at > SLOW_BATCH_S:
+            self._batching_allowed_at[statement] = now + BATCHING_SUSPENDED_S
         else:
-            self._batched_from.setdefault(statement, now)
+            self._batching_allowed_at.setdefault(statement, now)
 
     def run_queries(
-        self, readers: list[PolicySqlSession], jobs: Batch, seconds: float
+        self, readers: list[PolicySqlSession], jobs: Batch, timeout_s: float
     ) -> list[StatusAndRows]:
         """Run a batch on the first database that responds, and return each job's result.
 
@@ -184,12 +188,12 @@ class PolicySqlPool:
         statement, is_typed = jobs[0].statement, jobs[0].query.kind == QueryKind.TYPED_QUERY
         parameters = [job.parameters for job in jobs]
         results: list[StatusAndRows] = []
-        until = time.monotonic() + seconds
+        until = time.monotonic() + timeout_s
         pairs = zip(readers, self.databases, strict=True)
         for reader, own in sorted(pairs, key=lambda pair: pair[1].is_read_only):
             while own.breaker.allowed and len(results) < len(jobs):
                 try:
-                    reader.query(statement, parameters, seconds, is_typed, results)
+                    reader.query(statement, parameters, timeout_s, is_typed, results)
                 except DatabaseUnavailable:
                     break
                 except UnsupportedCharacters:  # no row can contain these characters
@@ -197,11 +201,11 @@ class PolicySqlPool:
                 except SqlStatementRejected as error:
                     results.append(self._log_rejection(error))
                 if time.monotonic() > until:
-                    return _padded(results, len(jobs), QueryStatus.TOO_LATE)
-        return _padded(results, len(jobs), QueryStatus.UNAVAILABLE)
+                    return _pad_results(results, len(jobs), QueryStatus.TOO_LATE)
+        return _pad_results(results, len(jobs), QueryStatus.UNAVAILABLE)
 
     def run_write(
-        self, writers: list[PolicySqlSession], job: PolicySqlJob, seconds: float
+        self, writers: list[PolicySqlSession], job: PolicySqlJob, timeout_s: float
     ) -> StatusAndRows:
         """Run a write on the first writable database, and return its status and row count.
 
@@ -212,7 +216,7 @@ class PolicySqlPool:
             if not own.breaker.allowed or not writer.database.is_writable():
                 continue
             try:
-                count = writer.write(job.statement, job.parameters, seconds)
+                count = writer.write(job.statement, job.parameters, timeout_s)
             except ReadOnlyDatabase:
                 continue
             except DatabaseUnavailable:
@@ -229,6 +233,6 @@ class PolicySqlPool:
         return QueryStatus.TOO_LATE if is_late else QueryStatus.FAILED, []
 
 
-def _padded(results: list[StatusAndRows], count: int, status: int) -> list[StatusAndRows]:
+def _pad_results(results: list[StatusAndRows], count: int, status: int) -> list[StatusAndRows]:
     """Return exactly `count` results, with `status` for the jobs that have none."""
     return results[:count] + [(status, [])] * (count - len(results))

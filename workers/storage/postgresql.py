@@ -18,8 +18,8 @@ from sqlalchemy.engine import URL
 from sqlalchemy.pool import NullPool
 
 SIGNAL_CHECK_S: Final = 0.1  # interval between checks for signals
-READ_TIMEOUT: Final = "read_timeout"  # URL query parameter, as for MySQL
-SESSION_KIND: Final = "target_session_attrs"
+READ_TIMEOUT_OPTION: Final = "read_timeout"  # URL query parameter, as for MySQL
+TARGET_SESSION_OPTION: Final = "target_session_attrs"
 # OID 0 stands for every type without a loader of its own.
 TEXT_TYPES: Final = (0, "text", "varchar", "bpchar", "name", '"char"')
 
@@ -51,31 +51,37 @@ class TimeoutConnection(psycopg.Connection[Any]):
 
 
 def make_postgresql_engine(
-    url: URL, reading: bool, longest_s: float, *, connect_s: int, silence_s: int, locked_s: int
+    url: URL,
+    reading: bool,
+    timeout_s: float,
+    *,
+    connect_timeout_s: int,
+    idle_transaction_s: int,
+    lock_wait_s: int,
 ) -> Engine:
     """Create an unpooled PostgreSQL engine with timeouts.
 
-    `silence_s` limits how long a disconnected node can keep rows locked, and `locked_s` how long
-    this node waits for a lock.
+    `idle_transaction_s` limits how long a disconnected node can keep rows locked, and `lock_wait_s`
+    how long this node waits for a lock.
     """
-    patience = float(str(url.query.get(READ_TIMEOUT, longest_s)))
+    read_timeout_s = float(str(url.query.get(READ_TIMEOUT_OPTION, timeout_s)))
     asked: dict[str, Any] = {
-        "connect_timeout": connect_s,
+        "connect_timeout": connect_timeout_s,
         "prepare_threshold": None,  # pgbouncer may run the next transaction in another session
     }
     engine = create_engine(
-        url.difference_update_query([READ_TIMEOUT]),
+        url.difference_update_query([READ_TIMEOUT_OPTION]),
         connect_args={name: value for name, value in asked.items() if name not in url.query},
         paramstyle="format",
         poolclass=NullPool,
         use_native_hstore=False,  # avoids an OID query on each connection
     )
-    kind = type("Connection", (TimeoutConnection,), {"timeout_s": patience})
+    kind = type("Connection", (TimeoutConnection,), {"timeout_s": read_timeout_s})
     event.listen(engine, "do_connect", partial(_connect, kind))
     settings = [
-        f"SET LOCAL statement_timeout = {round(patience * 1_000)}",
-        f"SET LOCAL lock_timeout = {locked_s * 1_000}",
-        f"SET LOCAL idle_in_transaction_session_timeout = {silence_s * 1_000}",
+        f"SET LOCAL statement_timeout = {round(read_timeout_s * 1_000)}",
+        f"SET LOCAL lock_timeout = {lock_wait_s * 1_000}",
+        f"SET LOCAL idle_in_transaction_session_timeout = {idle_transaction_s * 1_000}",
     ]
     if reading:
         settings.insert(0, "SET TRANSACTION READ ONLY")
@@ -83,25 +89,38 @@ def make_postgresql_engine(
     return engine
 
 
-def _connect(kind: type[TimeoutConnection], _: Any, __: Any, where: Any, how: Any) -> Any:
-    connection = _connect_to_primary(kind, where, how)
+def _connect(
+    connection_class: type[TimeoutConnection],
+    _: Any,
+    __: Any,
+    connect_args: Any,
+    connect_kwargs: Any,
+) -> Any:
+    connection = _connect_to_primary(connection_class, connect_args, connect_kwargs)
     if connection.info.encoding == "ascii":
         for text_type in TEXT_TYPES:
             connection.adapters.register_loader(text_type, Utf8Loader)
     return connection
 
 
-def _connect_to_primary(kind: type[TimeoutConnection], where: Any, how: Any) -> TimeoutConnection:
+def _connect_to_primary(
+    connection_class: type[TimeoutConnection], connect_args: Any, connect_kwargs: Any
+) -> TimeoutConnection:
     """Connect to the primary among a URL's hosts, or else to a standby, which can serve queries."""
-    if "," in how.get("host", "") + how.get("hostaddr", "") and SESSION_KIND not in how:
-        deadline = time.monotonic() + float(how["connect_timeout"])
+    if (
+        "," in connect_kwargs.get("host", "") + connect_kwargs.get("hostaddr", "")
+        and TARGET_SESSION_OPTION not in connect_kwargs
+    ):
+        deadline = time.monotonic() + float(connect_kwargs["connect_timeout"])
         try:
-            return kind.connect(*where, **how | {SESSION_KIND: "read-write"})
+            return connection_class.connect(
+                *connect_args, **connect_kwargs | {TARGET_SESSION_OPTION: "read-write"}
+            )
         except psycopg.OperationalError:
             if time.monotonic() >= deadline:  # do not wait for an unresponsive host twice
                 raise
-    return kind.connect(*where, **how)
+    return connection_class.connect(*connect_args, **connect_kwargs)
 
 
-def _begin(settings: str, connection: Connection) -> None:
-    connection.exec_driver_sql(settings)
+def _begin(timeout_sql: str, connection: Connection) -> None:
+    connection.exec_driver_sql(timeout_sql)

@@ -20,7 +20,7 @@ from psycopg.postgres import types
 from sqlalchemy import Connection
 from sqlalchemy.exc import DBAPIError
 
-from proxy.features.lookups.sql_query import PLACEHOLDER, Value
+from proxy.features.lookups.sql_query import PLACEHOLDER_PATTERN, SqlParameterValue
 from proxy.limits.bounds import MAX_SQL_ROWS
 from workers.storage.driver_statements import ResultSets
 
@@ -72,7 +72,9 @@ class PostgresqlStatements:
         result, self._has_new_cast = self._has_new_cast, False
         return result
 
-    def execute(self, connection: Connection, statement: str, values: dict[str, Value]) -> int:
+    def execute(
+        self, connection: Connection, statement: str, values: dict[str, SqlParameterValue]
+    ) -> int:
         """Execute a write and return the number of affected rows."""
         with self._open_cursor(connection, statement) as cursor:
             sql, parameters = self._bind(statement, values)
@@ -82,7 +84,7 @@ class PostgresqlStatements:
         self,
         connection: Connection,
         statement: str,
-        parameters: Sequence[dict[str, Value]],
+        parameters: Sequence[dict[str, SqlParameterValue]],
         is_typed: bool,
     ) -> ResultSets:
         """Run a query once per set of values, and yield each result."""
@@ -91,7 +93,11 @@ class PostgresqlStatements:
                 yield next(rows), rows
 
     def _stream_rows(
-        self, connection: Connection, statement: str, values: dict[str, Value], is_typed: bool
+        self,
+        connection: Connection,
+        statement: str,
+        values: dict[str, SqlParameterValue],
+        is_typed: bool,
     ) -> Generator[Sequence[Any], None, None]:
         """Run a query. Yield its column names ([] if it has no rows), then each row as it arrives.
 
@@ -135,16 +141,18 @@ class PostgresqlStatements:
             for oid in _ALL_TYPES:
                 driver.adapters.register_loader(oid, _RawLoader)
 
-    def _bind(self, statement: str, values: dict[str, Value]) -> tuple[str, list[Value]]:
+    def _bind(
+        self, statement: str, values: dict[str, SqlParameterValue]
+    ) -> tuple[str, list[SqlParameterValue]]:
         """Replace each :name by a numbered parameter. Return the SQL and the parameter values."""
-        parameters: list[Value] = []
+        parameters: list[SqlParameterValue] = []
         as_text = self._text_parameters.get(statement, ())
 
         def number(found: re.Match[str]) -> str:
             parameters.append(values[found[1]])
             return f"${len(parameters)}" + ("::text" if len(parameters) in as_text else "")
 
-        return PLACEHOLDER.sub(number, statement), parameters
+        return PLACEHOLDER_PATTERN.sub(number, statement), parameters
 
     @contextmanager
     def _open_cursor(

@@ -29,7 +29,7 @@ from proxy.storage.queries import (
     decode_storage_query,
 )
 from proxy.storage.rejected_writes import RejectedWriteLog
-from proxy.storage.status import REMOVALS_WRITTEN_KEY
+from proxy.storage.status import PERSISTED_REMOVALS_KEY
 from workers.runtime.child import ChildProcessContext, Commit
 from workers.runtime.impairments import IMPAIRMENTS_KEY
 from workers.runtime.internal_messages import InternalMessage, broadcast_to_workers
@@ -55,9 +55,9 @@ from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
 
 MAX_CHANGES_PER_TICK: Final = 5_000  # changes per transaction
 MAX_QUERIES_PER_TICK: Final = 50  # queries served between two transactions
-IDLE_S: Final = 0.2  # the ring holds only a few seconds of changes
+MAX_IDLE_SLEEP_S: Final = 0.2  # the ring holds only a few seconds of changes
 RETRY_S: Final = 0.25
-REDELIVERY_S: Final = 0.005
+RESULT_REDELIVERY_S: Final = 0.005
 STATUS_INTERVAL_S: Final = 1.0
 SHUTDOWN_GRACE_S: Final = 2.0  # how long to keep writing the changes of stopping workers
 
@@ -77,7 +77,7 @@ class AddressTakeoverWatcher:
         config = child.config
         self._child, self._stores = child, stores
         self._next_poll_at = 0.0
-        self._is_present: dict[Address, bool] = {}
+        self._is_local_by_address: dict[Address, bool] = {}
         self._watch: NetlinkAddressWatcher | None = None
         if config.storage.mode in MIRRORED_MODES and not config.is_content_replicated(
             contents.LOCATION
@@ -99,9 +99,9 @@ class AddressTakeoverWatcher:
         came = [
             str(each)
             for each, is_here in here.items()
-            if is_here > self._is_present.get(each, True)
+            if is_here > self._is_local_by_address.get(each, True)
         ]
-        self._is_present = here
+        self._is_local_by_address = here
         if came:
             self._child.log.info(
                 "virtual IP acquired", address=came[0], remedy="reloading from the database"
@@ -123,14 +123,14 @@ class StorageProcess:
         self.child = child
         self.ring = child.tables.changes
         self.query_ring = child.tables.questions
-        self.page = child.tables.storage
+        self.status_page = child.tables.storage
         self.rejected_writes = RejectedWriteLog(child.tables.refusals)
         self.counters = child.tables.slots.counters(child.slot)
         self.wake_fd = child.reader_eventfds[READER_STORAGE]
         self.is_write_through = settings.mode in SYNCHRONOUS_MODES
         self.write_intervals = mirror_write_intervals(child.config)
         self.wakes_on_change = 0.0 in self.write_intervals.values()
-        self.write_at = dict.fromkeys(self.write_intervals, 0.0)
+        self.next_write_at = dict.fromkeys(self.write_intervals, 0.0)
         self.tables: dict[int, SharedHashTable] = {LOCATION: child.tables.location}
         if child.tables.dialogs is not None:
             self.tables[DIALOGS] = child.tables.dialogs
@@ -138,11 +138,11 @@ class StorageProcess:
             mark_table_complete(table, int(time.time()))
         self.reader = ChangeReader(self.ring)
         self.stores = DatabaseSet(child)
-        self.stores.loaded.update(orjson.loads(self.page.read() or b"{}").get("tables", ()))
+        self.stores.loaded.update(orjson.loads(self.status_page.read() or b"{}").get("tables", ()))
         self.takeover_watcher = AddressTakeoverWatcher(child, self.stores)
         self.query_handler = StorageQueryHandler(child, self.stores)
         self.table_check = RequiredTableCheck(child, self.stores)
-        self.users = SubscriberPreloader(child, self.stores)
+        self.subscriber_preloader = SubscriberPreloader(child, self.stores)
         self.policy_sql = PolicySqlPool(child, self.stores.databases, self.query_handler)
         self.policy_sql.wake_fd = self.wake_fd
         self.cdr_writer = CdrTableWriter(child, self.stores.databases)
@@ -169,11 +169,13 @@ class StorageProcess:
             self.sql_only = SqlOnlyRegistrar(child, self.stores, self.query_handler)
             self.handlers[QueryKind.REGISTER] = self.sql_only.handle_register
             self.handlers[QueryKind.LOOKUP] = self.sql_only.handle_location_lookup
-        self.idle_s = min([IDLE_S, *(each.poll_interval_s for each in self.stores.mirrored_tables)])
-        self.next_selection_at = 0.0
-        self.status_at = 0.0
-        self.flushes = 0
-        self.written = True
+        self.idle_s = min(
+            [MAX_IDLE_SLEEP_S, *(each.poll_interval_s for each in self.stores.mirrored_tables)]
+        )
+        self.next_db_selection_at = 0.0
+        self.next_status_at = 0.0
+        self.flush_count = 0
+        self.last_flush_succeeded = True
         self.publish_status()
 
     def prepare_reload(self, child: ChildProcessContext) -> Commit | None:
@@ -230,7 +232,7 @@ class StorageProcess:
     def poll_timeout_s(self) -> float:
         """Return how many seconds the main loop may sleep."""
         if self.query_handler.deliveries.pending:
-            return REDELIVERY_S
+            return RESULT_REDELIVERY_S
         return (
             RETRY_S
             if self.wakes_on_change and not self.stores.has_active_databases
@@ -250,30 +252,33 @@ class StorageProcess:
         took = 0
         if self.write_intervals:
             took = self.read_change_ring(now)
-            if now >= self.next_selection_at or not self.stores.has_active_databases:
-                self.next_selection_at = now + RETRY_S
+            if now >= self.next_db_selection_at or not self.stores.has_active_databases:
+                self.next_db_selection_at = now + RETRY_S
                 before = self.stores.active_databases
                 self.stores.select_active_databases()
                 if self.stores.active_databases != before:
                     self.publish_status()
-            due = {number for number, at in self.write_at.items() if now >= at}
+            due = {number for number, at in self.next_write_at.items() if now >= at}
             if due:
                 for number in due:
-                    self.write_at[number] = now + self.write_intervals[number]
+                    self.next_write_at[number] = now + self.write_intervals[number]
                 self._flush_tables(due)
         if self.sql_only is not None:
             self.sql_only.delete_expired_contacts(now)
         self.stores.poll_remote_changes(now)
         self.takeover_watcher.tick(now)
         self.gateways.start_load_if_due(now)
-        if self.table_check.tick(now, self.query_handler.schema_errors) or now >= self.status_at:
-            self.status_at = now + STATUS_INTERVAL_S
+        if (
+            self.table_check.tick(now, self.query_handler.schema_errors)
+            or now >= self.next_status_at
+        ):
+            self.next_status_at = now + STATUS_INTERVAL_S
             for store in self.stores.stores:
                 if store not in self.stores.active_databases:
                     # probe it, so that recovery is noticed without a failed query
                     store.database.is_available()
             self.publish_status()
-        more = self.users.tick(int(time.time())) or self.stores.continue_rescan()
+        more = self.subscriber_preloader.tick(int(time.time())) or self.stores.continue_rescan()
         more = self.cdr_writer.tick(now) or more
         return more or len(asked) == MAX_QUERIES_PER_TICK or took == MAX_CHANGES_PER_TICK
 
@@ -289,7 +294,7 @@ class StorageProcess:
             self.reader.skip_to_ring_head()
             self.stores.queue_all_records()
         if len(changes) < MAX_CHANGES_PER_TICK:
-            self.stores.queued_until = int(time.time())
+            self.stores.changes_queued_until = int(time.time())
         return len(changes)
 
     def _flush_tables(self, tables: set[int]) -> bool:
@@ -357,15 +362,15 @@ class StorageProcess:
             elif handler is not None:
                 handler(question)
         self.query_handler.handle_subscriber_batch(users)
-        self.users.count_lookups(len(users), time.monotonic())
+        self.subscriber_preloader.count_lookups(len(users), time.monotonic())
 
-    def _flush_now(self, _question: StorageQuery) -> None:
+    def _flush_now(self, _query: StorageQuery) -> None:
         """Handle the `ul_flush` command: write all pending changes to the databases now.
 
         The outcome is reported in the storage status.
         """
         self._write_everything()
-        self.flushes += 1  # the waiting command sees this counter change only after the write
+        self.flush_count += 1  # the waiting command sees this counter change only after the write
         self.publish_status()
 
     def _write_everything(self) -> None:
@@ -373,44 +378,44 @@ class StorageProcess:
         while self.read_change_ring(time.monotonic()) == MAX_CHANGES_PER_TICK:
             pass
         has_all = self._flush_tables(set(self.write_intervals))
-        self.written = has_all and self.stores.is_in_sync
+        self.last_flush_succeeded = has_all and self.stores.is_in_sync
 
-    def _sync_location(self, question: StorageQuery) -> None:
+    def _sync_location(self, query: StorageQuery) -> None:
         """Handle the `ul_sync` command: synchronize the registrations with the `location` table.
 
         Rows written by other servers are loaded, and rows that are missing are written.
         """
         self.stores.resync_table(LOCATION)
-        self._flush_now(question)
+        self._flush_now(query)
 
-    def _sync_dialogs(self, question: StorageQuery) -> None:
+    def _sync_dialogs(self, query: StorageQuery) -> None:
         """Load the rows that other writers added to the `dialog` table (`dlg_db_sync`)."""
         self._write_everything()
         self.stores.resync_table(DIALOGS)
-        self._flush_now(question)
+        self._flush_now(query)
 
-    def _restore_dialogs(self, question: StorageQuery) -> None:
+    def _restore_dialogs(self, query: StorageQuery) -> None:
         """Rewrite all active dialogs and delete all other rows (`dlg_restore_db`)."""
         self.stores.rewrite_dialogs()
         self.stores.select_active_databases()
-        self._flush_now(question)
+        self._flush_now(query)
 
-    def handle_db_set(self, question: StorageQuery) -> None:
+    def handle_db_set(self, query: StorageQuery) -> None:
         """Handle the `db_set` command, which enables or disables the use of one database.
 
         The command can also make a database that is down be retried at once.
         """
-        index, allowed, again = (int(field or 0) for field in question.fields)
+        index, allowed, again = (int(field or 0) for field in query.fields)
         breaker = self.stores.stores[index].database.breaker
         breaker.allowed = bool(allowed)
         if again:
             breaker.reset_backoff()
-        self.next_selection_at = 0.0
+        self.next_db_selection_at = 0.0
         self.publish_status()
 
     def publish_status(self) -> None:
         """Write the storage process's status to shared memory for the `db_status` command."""
-        self.page.write(
+        self.status_page.write(
             orjson.dumps(
                 {
                     "mode": self.child.config.storage.mode,
@@ -419,10 +424,10 @@ class StorageProcess:
                     "lists": True,  # this version supports all list queries of workers
                     "away": any(group.is_down for group in self.stores.groups),
                     "tables": sorted(self.stores.loaded),
-                    "flushes": self.flushes,
+                    "flushes": self.flush_count,
                     "pending": self.stores.pending_write_count,
-                    "written": self.written,
-                    REMOVALS_WRITTEN_KEY: self.stores.tombstone_cutoffs(int(time.time())),
+                    "written": self.last_flush_succeeded,
+                    PERSISTED_REMOVALS_KEY: self.stores.tombstone_cutoffs(int(time.time())),
                     "databases": self.stores.status_per_database(),
                     IMPAIRMENTS_KEY: self._describe_impairments(),
                 }

@@ -97,74 +97,79 @@ class ProvisionedTable:
         self.primary_key = identity
         # An auto-increment id differs between databases, so it is not replicated.
         self.columns = [each for each in columns if each in key or each not in identity]
-        self._key_at = [self.columns.index(each) for each in self.key_columns]
+        self._key_column_indexes = [self.columns.index(each) for each in self.key_columns]
         self._table: TableClause = table_clause(name, *map(column, columns))
         c = self._table.c
-        self._rows = select(*(c[each] for each in (*identity, *self.columns)))
-        self._matches_row = and_(
+        self._select_rows = select(*(c[each] for each in (*identity, *self.columns)))
+        self._row_match_condition = and_(
             *(c[each] == bindparam(f"{KEY_PARAM_PREFIX}{each}") for each in identity)
         )
 
     def record_key_of_row(self, values: Sequence[Any]) -> list[str]:
         """Return a row's key values, which identify it on every node for replication."""
-        return [str(values[at]) for at in self._key_at]
+        return [str(values[at]) for at in self._key_column_indexes]
 
     def scan_for_changed_records(
-        self, connection: Connection, former: Mapping[int, ScannedPage], doubtful: set[int]
+        self,
+        connection: Connection,
+        previous_pages: Mapping[int, ScannedPage],
+        ids_to_recheck: set[int],
     ) -> tuple[dict[int, ScannedPage], TableScanResult]:
         """Read a provisioned table to find the records that may have changed since the last scan.
 
-        Return the checksums of each range of rows (page) and those records. `former` holds the
-        pages of the previous scan. The record IDs in `doubtful` are always reported.
+        Return the checksums of each range of rows (page) and those records. `previous_pages` holds
+        the pages of the previous scan. The record IDs in `ids_to_recheck` are always reported.
         """
         pages: dict[int, ScannedPage] = {}
-        found = TableScanResult(set(doubtful), {}, {})
+        found = TableScanResult(set(ids_to_recheck), {}, {})
         # skip decoding text, since most pages are unchanged
         if connection.dialect.name == "sqlite":
             driver: Any = connection.connection.driver_connection
             decode, driver.text_factory = driver.text_factory, bytes
             try:
-                self._scan_pages(connection, former, pages, found)
+                self._scan_pages(connection, previous_pages, pages, found)
             finally:
                 driver.text_factory = decode
         else:
-            self._scan_pages(connection, former, pages, found)
+            self._scan_pages(connection, previous_pages, pages, found)
         return pages, found
 
     def _scan_pages(
         self,
         connection: Connection,
-        former: Mapping[int, ScannedPage],
+        previous_pages: Mapping[int, ScannedPage],
         pages: dict[int, ScannedPage],
-        found: TableScanResult,
+        result: TableScanResult,
     ) -> None:
-        doubtful = set(found.record_ids)
-        for place, some in groupby(self._iter_raw_rows(connection), self._page_number):
-            rows = list(some)
+        doubtful = set(result.record_ids)
+        for page_number, page_rows in groupby(self._iter_raw_rows(connection), self._page_number):
+            rows = list(page_rows)
             # Hash the repr, because -1 and -2 have the same hash and PostgreSQL arrays and JSON
             # have none.
-            page, seen = former.get(place), hash(repr([*map(tuple, rows)]))
-            if page is not None and page.content_hash == seen:
-                pages[place] = page
+            page, content_hash = previous_pages.get(page_number), hash(repr([*map(tuple, rows)]))
+            if page is not None and page.content_hash == content_hash:
+                pages[page_number] = page
                 # Without a unique key, a record may also have rows in other pages.
                 if self.is_unique and (not doubtful or doubtful.isdisjoint(page.record_ids)):
                     continue
             else:
-                page = pages[place] = self._checksum_page(seen, rows, found.keys_by_record_id)
-            found.add_page(page)
-        for place, page in former.items():
-            if pages.get(place) is not page:
-                found.record_ids.update(page.record_ids)
+                page = pages[page_number] = self._checksum_page(
+                    content_hash, rows, result.keys_by_record_id
+                )
+            result.add_page(page)
+        for page_number, page in previous_pages.items():
+            if pages.get(page_number) is not page:
+                result.record_ids.update(page.record_ids)
 
     def _checksum_page(
-        self, seen: int, rows: Sequence[Sequence[Any]], keys: dict[int, list[str]]
+        self, content_hash: int, rows: Sequence[Sequence[Any]], keys: dict[int, list[str]]
     ) -> ScannedPage:
         values = [self._split_row(row).values for row in rows]
         names = [self.record_key_of_row(each) for each in values]
-        numbers = [record_id_for_key(self.name, key) for key in names]
-        keys.update(zip(numbers, names, strict=True))
+        record_ids = [record_id_for_key(self.name, key) for key in names]
+        keys.update(zip(record_ids, names, strict=True))
         sums = [row_checksum(self.columns, each) for each in values]
-        return ScannedPage(seen, array("Q", numbers), array("Q", sums))
+        return ScannedPage(content_hash, array("Q", record_ids), array("Q", sums))
 
     def iter_rows(self, connection: Connection) -> Iterator[ProvisionedRow]:
         """Iterate over all rows of the table."""
@@ -177,11 +182,11 @@ class ProvisionedTable:
         """Yield all raw rows in primary key order, paged if the key is a single column."""
         first = self._table.c[self.primary_key[0]]
         if len(self.primary_key) > 1:
-            yield from connection.execute(self._rows.order_by(first)).all()
+            yield from connection.execute(self._select_rows.order_by(first)).all()
             return
-        rows = connection.execute(self._rows.order_by(first).limit(ROWS_PER_PAGE)).all()
+        rows = connection.execute(self._select_rows.order_by(first).limit(ROWS_PER_PAGE)).all()
         following = (
-            self._rows.where(first > bindparam("after")).order_by(first).limit(ROWS_PER_PAGE)
+            self._select_rows.where(first > bindparam("after")).order_by(first).limit(ROWS_PER_PAGE)
         )
         while rows:
             yield from rows
@@ -200,7 +205,7 @@ class ProvisionedTable:
         """Return the rows of the records with these keys, by record id."""
         wanted = {record_id_for_key(self.name, key) for key in keys}
         first = self._table.c[self.key_columns[0]]
-        query = self._rows.where(first.in_(sorted({key[0] for key in keys})))
+        query = self._select_rows.where(first.in_(sorted({key[0] for key in keys})))
         found: dict[int, list[ProvisionedRow]] = defaultdict(list)
         for row in map(self._split_row, connection.execute(query)):
             if (
@@ -240,9 +245,9 @@ class ProvisionedTable:
             old += names[len(told) :]
             new += told[len(names) :]
         if old:  # delete first, to free unique values
-            connection.execute(delete_from(self._table).where(self._matches_row), old)
+            connection.execute(delete_from(self._table).where(self._row_match_condition), old)
         if changed:
-            connection.execute(update(self._table).where(self._matches_row), changed)
+            connection.execute(update(self._table).where(self._row_match_condition), changed)
         if new:
             connection.execute(insert(self._table), new)
 

@@ -72,7 +72,7 @@ SCAN_BACKOFF_FACTOR: Final = 4  # the interval is at least this multiple of the 
 ANNOUNCE_INTERVAL_S: Final = 2.0
 SYNC_TIMEOUT_S: Final = 3.0  # time allowed for a sync response
 SYNC_BACKOFF_S: Final = 60.0  # delay before querying a peer again that had nothing new
-RETRY_S: Final = 5.0
+ERROR_RETRY_S: Final = 5.0
 MAX_QUEUED_MESSAGES: Final = 64  # further messages are dropped and requested again later
 ALL_NODES: Final = 0
 
@@ -113,9 +113,9 @@ class ProvisioningSyncState:
         self._emptied_at: dict[str, int] = {}
         # why a table (record ID 0) or a record is not replicated, by table name and record ID
         self.errors: dict[tuple[str, int], str] = {}
-        self._pages: dict[str, dict[int, ScannedPage]] = {}  # from the last scan
+        self._last_scan_pages: dict[str, dict[int, ScannedPage]] = {}  # from the last scan
         # records to recheck even if their pages are unchanged
-        self._to_recheck: dict[str, set[int]] = {}
+        self._record_ids_to_recheck: dict[str, set[int]] = {}
         self._change_token: Any = None  # database-specific value that changes on every write
         self._changes: ChangedKeys = {}  # changes not yet reported; kept across failures
 
@@ -151,7 +151,9 @@ class ProvisioningSyncState:
         return rows[-1].id if len(rows) == 10 * ROWS_PER_PAGE else None
 
     def _store_states(
-        self, connection: Connection, notes: Sequence[tuple[str, list[str], ProvisionedRecordState]]
+        self,
+        connection: Connection,
+        states: Sequence[tuple[str, list[str], ProvisionedRecordState]],
     ) -> None:
         """Store the new version and checksums of the given records."""
         rows = [
@@ -161,7 +163,7 @@ class ProvisioningSyncState:
                 "row_key": orjson.dumps(key).decode(),
             }
             | state._asdict()
-            for table, key, state in notes
+            for table, key, state in states
         ]
         connection.execute(upsert_provisioned_state(dialect_family(connection.dialect)), rows)
 
@@ -202,43 +204,48 @@ class ProvisioningSyncState:
         return is_touched
 
     def _scan_table(self, name: str, now_ms: int) -> None:
-        former, numbers = self._pages.pop(name, {}), self._to_recheck.pop(name, set())
+        former, numbers = (
+            self._last_scan_pages.pop(name, {}),
+            self._record_ids_to_recheck.pop(name, set()),
+        )
         if not former:
             numbers.update(self.known.tables[name])
         self.tables[name], (pages, seen) = self.read_database.run_in_transaction(
-            partial(_inspect_and_scan, name=name, former=former, doubtful=numbers)
+            partial(_inspect_and_scan, name=name, previous_pages=former, ids_to_recheck=numbers)
         )
         changed = self.known.changed_record_ids(name, seen.record_ids, seen.checksums)
         gone = {number for number in changed if number not in seen.checksums}
         if self._is_deletion_deferred(
             name, len(gone), sum(len(page.record_ids) for page in pages.values()), now_ms
         ):
-            self._to_recheck[name] = gone
+            self._record_ids_to_recheck[name] = gone
             changed = [number for number in changed if number in seen.checksums]
         for some in split_into_write_chunks(changed):
             keys = self._update_states(name, some, seen, now_ms)
             self._changes.setdefault(name, []).extend(keys)
         self._never_scanned.discard(name)
-        self._pages[name] = pages  # stored last, so that a failed scan is repeated
+        self._last_scan_pages[name] = pages  # stored last, so that a failed scan is repeated
 
-    def _is_deletion_deferred(self, name: str, gone: int, left: int, now_ms: int) -> bool:
+    def _is_deletion_deferred(
+        self, name: str, deleted_count: int, remaining_count: int, now_ms: int
+    ) -> bool:
         """Return True if the deletion of many rows from a table must not be replicated yet.
 
-        Such a deletion is held back for a while because a re-import may follow. `gone` is the
-        number of deleted records and `left` is the number that remain.
+        Such a deletion is held back for a while because a re-import may follow. `deleted_count` is
+        the number of deleted records and `remaining_count` is the number that remain.
         """
-        if not is_mass_deletion(gone, left):
+        if not is_mass_deletion(deleted_count, remaining_count):
             self._emptied_at.pop(name, None)
             return False
         if name not in self._emptied_at:
-            self.log.notice("many rows are gone", table=name, rows=gone)
+            self.log.notice("many rows are gone", table=name, rows=deleted_count)
         if now_ms < self._emptied_at.setdefault(name, now_ms) + MASS_DELETE_DELAY_MS:
             return True
         del self._emptied_at[name]
         return False
 
     def _update_states(
-        self, table: str, numbers: Sequence[int], seen: TableScanResult, now_ms: int
+        self, table: str, record_ids: Sequence[int], scan_result: TableScanResult, now_ms: int
     ) -> Keys:
         """Update the replication versions of records whose rows changed, and return their keys.
 
@@ -252,18 +259,21 @@ class ProvisioningSyncState:
             _state_columns.told,
             _state_columns.here,
         )
-        notes = {
+        stored_states = {
             number: (orjson.loads(key), ProvisionedRecordState(*state))
             for number, key, *state in self.read_database.fetch_rows(
-                query.where(_state_columns.id.in_(numbers))
+                query.where(_state_columns.id.in_(record_ids))
             )
         }
         keys: Keys = []
         written: list[tuple[list[str], int, int]] = []
         restored: dict[int, ProvisionedRecordState] = {}
-        for number in numbers:
-            key, state = notes.get(number, ([], UNKNOWN_RECORD))
-            key, here = seen.keys_by_record_id.get(number, key), seen.checksums.get(number, 0)
+        for number in record_ids:
+            key, state = stored_states.get(number, ([], UNKNOWN_RECORD))
+            key, here = (
+                scan_result.keys_by_record_id.get(number, key),
+                scan_result.checksums.get(number, 0),
+            )
             keys.append(key)
             if key and here != state.here:
                 written.append((key, number, here))
@@ -276,26 +286,30 @@ class ProvisioningSyncState:
         return keys
 
     def _record_local_changes(
-        self, table: str, found: Sequence[tuple[list[str], int, int]], now_ms: int
+        self, table: str, changed_records: Sequence[tuple[list[str], int, int]], now_ms: int
     ) -> None:
         """Assign new versions to records that were changed locally, and store them."""
         states = self.known.tables[table]
-        notes = []
-        for key, number, here in found:
+        new_states = []
+        for key, number, checksum in changed_records:
             version = initial_record_version(self.node)
             if table not in self._never_scanned:
-                former = states.get(number)
-                version = next_record_version(now_ms, self.node, former.version if former else 0)
-            notes.append((table, key, ProvisionedRecordState(version, here, here)))
+                previous = states.get(number)
+                version = next_record_version(
+                    now_ms, self.node, previous.version if previous else 0
+                )
+            new_states.append((table, key, ProvisionedRecordState(version, checksum, checksum)))
         self.write_database.run_in_transaction(
-            lambda connection: self._store_states(connection, notes)
+            lambda connection: self._store_states(connection, new_states)
         )
-        for (_, number, _), (_, _, state) in zip(found, notes, strict=True):
+        for (_, number, _), (_, _, state) in zip(changed_records, new_states, strict=True):
             self.known.set_record_state(table, number, state)
 
     # -- Synchronization with peers ----------------------------------------------------------------
 
-    def build_sync_response(self, first: int, peer_checksums: Sequence[int]) -> RowSyncResponse:
+    def build_sync_response(
+        self, first_bucket: int, peer_checksums: Sequence[int]
+    ) -> RowSyncResponse:
         """Build the response to a peer's request to synchronize provisioned rows.
 
         It holds as many records as fit, from the hash buckets whose checksums differ from the
@@ -307,7 +321,7 @@ class ProvisioningSyncState:
         full = 1 + sum(map(len, self.known.tables.values())) // BUCKETS
         at_once = min(max(RECORDS_PER_QUERY // full, 1), RECORDS_PER_QUERY // 2)
         for some in split_into_write_chunks(
-            list(self.known.differing_buckets(peer_checksums, first)), at_once
+            list(self.known.differing_buckets(peer_checksums, first_bucket)), at_once
         ):
             found = self.read_database.run_in_transaction(partial(self._read_buckets, buckets=some))
             for bucket in sorted(found):
@@ -324,9 +338,9 @@ class ProvisioningSyncState:
                     records.append(record)
         return self._make_response(records, 0)
 
-    def _make_response(self, records: list[ProvisionedRecord], following: int) -> RowSyncResponse:
+    def _make_response(self, records: list[ProvisionedRecord], next_bucket: int) -> RowSyncResponse:
         columns = {each: self.tables[each].columns for each in {r.table for r in records}}
-        return RowSyncResponse(columns, records, following)
+        return RowSyncResponse(columns, records, next_bucket)
 
     def _read_buckets(
         self, connection: Connection, buckets: Sequence[int]
@@ -355,13 +369,13 @@ class ProvisioningSyncState:
                     found[record_bucket_index(number)].append(record)
         return found
 
-    def apply_sync_response(self, answer: RowSyncResponse) -> dict[str, Keys]:
+    def apply_sync_response(self, response: RowSyncResponse) -> dict[str, Keys]:
         """Write the provisioned records from a peer to the local database if they are newer.
 
         Return the keys of the changed records by table.
         """
         wanted: dict[str, list[ProvisionedRecord]] = defaultdict(list)
-        for record in answer.records:
+        for record in response.records:
             number = record_id_for_key(record.table, record.key)
             if record.table in self.tables and self.known.needs_update(
                 record.table, number, record.version, record.checksum
@@ -369,24 +383,24 @@ class ProvisioningSyncState:
                 wanted[record.table].append(record)
         for name, records in wanted.items():
             for some in split_into_write_chunks(records, ROWS_PER_PAGE // 2):
-                self._apply_records(self.tables[name], answer.columns[name], some)
+                self._apply_records(self.tables[name], response.columns[name], some)
         return self._pop_changes()
 
     def _apply_records(
-        self, table: ProvisionedTable, columns: list[str], some: Sequence[ProvisionedRecord]
+        self, table: ProvisionedTable, columns: list[str], records: Sequence[ProvisionedRecord]
     ) -> None:
         """Write a peer's records in one transaction, or one by one if that is rejected."""
         try:
             states = self.write_database.run_in_transaction(
-                lambda connection: self._write_records(connection, table, columns, some)
+                lambda connection: self._write_records(connection, table, columns, records)
             )
         except SqlStatementRejected as error:
-            if len(some) > 1:
-                for each in some:
+            if len(records) > 1:
+                for each in records:
                     self._apply_records(table, columns, [each])
             else:
                 self._log_not_replicated(
-                    table.name, record_id_for_key(table.name, some[0].key), error
+                    table.name, record_id_for_key(table.name, records[0].key), error
                 )
             return
         for _, key, state in states:
@@ -396,7 +410,7 @@ class ProvisioningSyncState:
             self._changes.setdefault(table.name, []).append(key)
             # If this write is undone before the next scan, pages and checksums would look
             # unchanged.
-            self._to_recheck.setdefault(table.name, set()).add(number)
+            self._record_ids_to_recheck.setdefault(table.name, set()).add(number)
             self._change_token = None
 
     def _write_records(
@@ -436,10 +450,10 @@ class ProvisioningSyncState:
             self._store_states(connection, notes)
         return notes
 
-    def _log_not_replicated(self, table: str, number: int, reason: object) -> None:
+    def _log_not_replicated(self, table: str, record_id: int, reason: object) -> None:
         """Log a table or record that cannot be replicated, once only."""
-        if (table, number) not in self.errors:
-            self.errors[table, number] = f"table {table}: {reason}"
+        if (table, record_id) not in self.errors:
+            self.errors[table, record_id] = f"table {table}: {reason}"
             self.log.error("row not replicated", table=table, reason=reason)
 
     def clear_record_errors(self) -> None:
@@ -453,10 +467,13 @@ class ProvisioningSyncState:
 
 
 def _inspect_and_scan(
-    connection: Connection, name: str, former: dict[int, ScannedPage], doubtful: set[int]
+    connection: Connection,
+    name: str,
+    previous_pages: dict[int, ScannedPage],
+    ids_to_recheck: set[int],
 ) -> tuple[ProvisionedTable, tuple[dict[int, ScannedPage], TableScanResult]]:
     table = ProvisionedTable(connection, name)
-    return table, table.scan_for_changed_records(connection, former, doubtful)
+    return table, table.scan_for_changed_records(connection, previous_pages, ids_to_recheck)
 
 
 def _read_change_token(connection: Connection, tables: list[str]) -> Any:
@@ -501,29 +518,31 @@ class ProvisioningReplicator:
         self, child: ChildProcessContext, readers: RowCacheInvalidator, wake_fd: int
     ) -> None:
         config = child.config
-        self._child, self._readers, self._wake_fd = child, readers, wake_fd
+        self._child, self._cache_invalidator, self._wake_fd = child, readers, wake_fd
         self._inbound: queue.SimpleQueue[tuple[int, bytes]] = queue.SimpleQueue()
         self._outbound: queue.SimpleQueue[tuple[int, bytes] | ChangedKeys] = queue.SimpleQueue()
         tables = config.cluster.provisioned if config.cluster.is_clustering_enabled else ()
-        self._sync: ProvisioningSyncThread | None = None
+        self._sync_thread: ProvisioningSyncThread | None = None
         if tables:
-            self._sync = ProvisioningSyncThread(child, tables, self._inbound, self._post_to_loop)
-            threading.Thread(target=self._sync.run, daemon=True).start()
+            self._sync_thread = ProvisioningSyncThread(
+                child, tables, self._inbound, self._post_to_loop
+            )
+            threading.Thread(target=self._sync_thread.run, daemon=True).start()
 
     def describe_failure(self) -> str:
         """Return why this node may lack rows that its peers have, or "" if replication works."""
-        return "" if self._sync is None else self._sync.failure
+        return "" if self._sync_thread is None else self._sync_thread.failure
 
-    def on_peer_message(self, question: StorageQuery) -> None:
+    def on_peer_message(self, query: StorageQuery) -> None:
         """Queue a peer's provisioning replication message for the replication thread.
 
         The message arrives as a storage query whose query ID holds the peer's node ID.
         """
         if self._inbound.qsize() < MAX_QUEUED_MESSAGES:
-            self._inbound.put((question.query_id, question.fields[0] or b""))
+            self._inbound.put((query.query_id, query.fields[0] or b""))
 
-    def _post_to_loop(self, done: tuple[int, bytes] | ChangedKeys) -> None:
-        self._outbound.put(done)
+    def _post_to_loop(self, output: tuple[int, bytes] | ChangedKeys) -> None:
+        self._outbound.put(output)
         signal_eventfd(self._wake_fd)
 
     def deliver_thread_output(self) -> None:
@@ -535,7 +554,7 @@ class ProvisioningReplicator:
         while not self._outbound.empty():
             done = self._outbound.get()
             if isinstance(done, dict):
-                self._readers.on_rows_changed(done)
+                self._cache_invalidator.on_rows_changed(done)
             else:
                 node, message = done
                 data = node.to_bytes(2, "little") + message
@@ -565,7 +584,7 @@ class ProvisioningSyncThread:
         # By node: both root hashes when the peer had nothing new, and the time until which it is
         # not queried.
         self._sync_backoff: dict[int, tuple[int, int, float]] = {}
-        self._peer_roots: dict[int, int] = {}
+        self._peer_root_hashes: dict[int, int] = {}
         self._mismatched_nodes: set[int] = set()
         self.failure = ""  # for the health check; the main loop reads it
         self._has_caught_up = False  # with a peer, since the start or the creation of a table
@@ -590,10 +609,10 @@ class ProvisioningSyncThread:
             except ReadOnlyDatabase:
                 self._rows.close()
                 self._rows, is_loaded = self._open_rows(next(self._urls)), False
-                self._pause(RETRY_S)
+                self._pause(ERROR_RETRY_S)
             except DatabaseUnavailable as error:
                 self.failure = self._last_error = str(error)
-                self._pause(RETRY_S)
+                self._pause(ERROR_RETRY_S)
             except SqlStatementRejected as error:
                 self._log.error("table replication failed", reason=error)
                 self.failure = self._last_error = str(error)
@@ -603,7 +622,7 @@ class ProvisioningSyncThread:
                 self.failure = self._last_error = repr(error)
                 self._rows.write_database.drop_connection()
                 self._rows.read_database.drop_connection()
-                self._pause(RETRY_S)
+                self._pause(ERROR_RETRY_S)
 
     def _find_failure(self) -> str:
         """Return why this node may lack rows that its peers have, or "" if there is no reason."""
@@ -611,7 +630,7 @@ class ProvisioningSyncThread:
             return reason
         for node in self._mismatched_nodes:
             return f"node {node} has a different [cluster] provisioned"
-        if all(root == self._rows.known.root_hash for root in self._peer_roots.values()):
+        if all(root == self._rows.known.root_hash for root in self._peer_root_hashes.values()):
             return ""
         # A full disk fails only the writes, so the scans in between prove nothing.
         return self._last_error or ("" if self._has_caught_up else "they are still being copied")
@@ -657,7 +676,7 @@ class ProvisioningSyncThread:
             return
         self._mismatched_nodes.discard(node)
         if kind == ROOT_ANNOUNCEMENT and isinstance(said, int):
-            self._peer_roots[node] = said
+            self._peer_root_hashes[node] = said
             self._sync_if_different(node)
         elif kind == SYNC_REQUEST and isinstance(said, tuple):
             self._post_to_loop(
@@ -674,7 +693,7 @@ class ProvisioningSyncThread:
 
         A peer that recently had nothing new is skipped.
         """
-        now, roots = time.monotonic(), (self._peer_roots[node], self._rows.known.root_hash)
+        now, roots = time.monotonic(), (self._peer_root_hashes[node], self._rows.known.root_hash)
         if roots[0] == roots[1]:
             self._rows.clear_record_errors()
             self._has_caught_up, self._last_error = True, ""
@@ -683,24 +702,24 @@ class ProvisioningSyncThread:
         if self._sync_backoff.get(node, ())[:2] != roots or now >= self._sync_backoff[node][2]:
             self._send_sync_request(node, 0)
 
-    def _send_sync_request(self, node: int, first: int) -> None:
+    def _send_sync_request(self, node: int, first_bucket: int) -> None:
         self._requested_at[node] = time.monotonic()
         sums: array[int] = self._rows.known.bucket_checksums
-        self._post_to_loop((node, encode_sync_request(self._tables_hash, first, sums)))
+        self._post_to_loop((node, encode_sync_request(self._tables_hash, first_bucket, sums)))
 
-    def _on_sync_response(self, node: int, answer: RowSyncResponse) -> None:
+    def _on_sync_response(self, node: int, response: RowSyncResponse) -> None:
         self._requested_at.pop(node, None)
-        if answer.next_bucket:  # the peer prepares the next batch meanwhile
-            self._send_sync_request(node, answer.next_bucket)
-        if changes := self._rows.apply_sync_response(answer):
+        if response.next_bucket:  # the peer prepares the next batch meanwhile
+            self._send_sync_request(node, response.next_bucket)
+        if changes := self._rows.apply_sync_response(response):
             self._report_changes("rows received from node", changes, node=node)
-        if answer.next_bucket:
+        if response.next_bucket:
             return
         self._has_caught_up, self._last_error = True, ""
         # Any remaining difference is for the peer to fetch, or was rejected here.
         until = time.monotonic() + SYNC_BACKOFF_S
         self._sync_backoff[node] = (
-            self._peer_roots.get(node, 0),
+            self._peer_root_hashes.get(node, 0),
             self._rows.known.root_hash,
             until,
         )

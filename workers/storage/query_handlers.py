@@ -36,7 +36,7 @@ from workers.storage.kamailio_rows import (
     convert_subscriber,
 )
 
-ROWS_PER_PART: Final = 200
+ROWS_PER_RESULT_MESSAGE: Final = 200
 USER_FIELDS: Final = 2  # username and domain
 
 _subscriber, _uri, _aliases = schema.subscriber.c, schema.uri.c, schema.dbaliases.c
@@ -58,14 +58,14 @@ class CaseInsensitiveLike(FunctionElement[bool]):
 
 
 @compiles(CaseInsensitiveLike)
-def _like(element: CaseInsensitiveLike, compiler: SQLCompiler, **more: Any) -> str:
+def _compile_like(element: CaseInsensitiveLike, compiler: SQLCompiler, **more: Any) -> str:
     column, pattern = (compiler.process(each, **more) for each in element.clauses)
     return f"{column} LIKE {pattern} ESCAPE '/'"
 
 
 @compiles(CaseInsensitiveLike, schema.POSTGRESQL)
-def _ilike(element: CaseInsensitiveLike, compiler: SQLCompiler, **more: Any) -> str:
-    return _like(element, compiler, **more).replace(" LIKE ", " ILIKE ", 1)
+def _compile_ilike(element: CaseInsensitiveLike, compiler: SQLCompiler, **more: Any) -> str:
+    return _compile_like(element, compiler, **more).replace(" LIKE ", " ILIKE ", 1)
 
 
 def domain_sql_condition(column: ColumnElement[str], name: str) -> ColumnElement[bool]:
@@ -186,33 +186,35 @@ class StorageQueryHandler:
         self.logged_errors: dict[int, str] = {}  # last logged error, by query type
         self.schema_errors: set[int] = set()  # query types that have hit a missing table or column
 
-    def handle_query(self, question: StorageQuery) -> None:
+    def handle_query(self, storage_query: StorageQuery) -> None:
         """Run one built-in query and send its result to the worker."""
-        needs, query = BUILTIN_QUERIES[question.kind]
-        if 0 < len(question.fields) < max(needs, 2) or len(question.fields) < needs:
-            self.send_result(question, QueryStatus.FAILED, [])
+        needs, query = BUILTIN_QUERIES[storage_query.kind]
+        if 0 < len(storage_query.fields) < max(needs, 2) or len(storage_query.fields) < needs:
+            self.send_result(storage_query, QueryStatus.FAILED, [])
             return
         try:
-            rows = self._fetch(question.kind, query(question.fields))
+            rows = self._fetch(storage_query.kind, query(storage_query.fields))
         except DatabaseUnavailable:
-            self.send_result(question, QueryStatus.UNAVAILABLE, [])
+            self.send_result(storage_query, QueryStatus.UNAVAILABLE, [])
         except UnsupportedCharacters:  # no row can contain these characters, such as an emoji
-            self.send_result(question, QueryStatus.ANSWERED, [])
+            self.send_result(storage_query, QueryStatus.ANSWERED, [])
         except SqlStatementRejected as error:
-            if question.kind in OPTIONAL_QUERIES and isinstance(error, SqlSchemaMismatch):
-                self.send_result(question, QueryStatus.ANSWERED, [])
+            if storage_query.kind in OPTIONAL_QUERIES and isinstance(error, SqlSchemaMismatch):
+                self.send_result(storage_query, QueryStatus.ANSWERED, [])
                 return
             if isinstance(error, SqlSchemaMismatch):
-                self.schema_errors.add(question.kind)
-            if self.logged_errors.get(question.kind) != str(error):
-                self.logged_errors[question.kind] = str(error)
+                self.schema_errors.add(storage_query.kind)
+            if self.logged_errors.get(storage_query.kind) != str(error):
+                self.logged_errors[storage_query.kind] = str(error)
                 self.child.log.error(
-                    "query refused", kind=QueryKind(question.kind).name, error=error
+                    "query refused", kind=QueryKind(storage_query.kind).name, error=error
                 )
-            self.send_result(question, QueryStatus.FAILED, [])
+            self.send_result(storage_query, QueryStatus.FAILED, [])
         else:
-            self.logged_errors.pop(question.kind, None)
-            self.send_result(question, QueryStatus.ANSWERED, [row_to_fields(row) for row in rows])
+            self.logged_errors.pop(storage_query.kind, None)
+            self.send_result(
+                storage_query, QueryStatus.ANSWERED, [row_to_fields(row) for row in rows]
+            )
 
     def _fetch(self, kind: int, statement: Executable) -> Sequence[Any]:
         try:
@@ -222,22 +224,22 @@ class StorageQueryHandler:
                 raise
         return self.stores.fetch_rows(_SELECT_KAMAILIO_HASH_SUPPORT)
 
-    def handle_subscriber_batch(self, questions: Sequence[StorageQuery]) -> None:
+    def handle_subscriber_batch(self, queries: Sequence[StorageQuery]) -> None:
         """Serve a batch of subscriber lookups with one SQL query per domain.
 
         Lookups are combined because they arrive in bursts.
         """
         by_domain: dict[bytes | None, list[StorageQuery]] = defaultdict(list)
-        for question in questions:
+        for question in queries:
             by_domain[question.fields[1]].append(question)
         for domain, some in by_domain.items():
             if len(some) == 1 or not self._handle_domain_batch(domain, some):
                 for question in some:
                     self.handle_query(question)
 
-    def _handle_domain_batch(self, domain: bytes | None, questions: list[StorageQuery]) -> bool:
+    def _handle_domain_batch(self, domain: bytes | None, queries: list[StorageQuery]) -> bool:
         """Serve one domain's subscriber lookups together. Return False if that query fails."""
-        names = sorted({_decode_field(question.fields[0]) for question in questions})
+        names = sorted({_decode_field(question.fields[0]) for question in queries})
         try:
             rows = self.stores.fetch_rows(_select_subscribers_in(names, domain))
         except (SqlStatementRejected, DatabaseUnavailable):
@@ -246,7 +248,7 @@ class StorageQueryHandler:
         for row in rows:
             fields = row_to_fields(row)
             found[fields[0]].append(fields)
-        for question in questions:  # usernames are case-sensitive, see StorageQuery.encode
+        for question in queries:  # usernames are case-sensitive, see StorageQuery.encode
             self.send_result(question, QueryStatus.ANSWERED, found.get(question.fields[0], []))
         return True
 
@@ -256,12 +258,12 @@ class StorageQueryHandler:
             self.deliveries.send(question.sender_worker, InternalMessage.STORAGE_RESULT, part)
 
 
-def encode_result_messages(number: int, status: int, rows: list[Fields]) -> Iterator[bytes]:
+def encode_result_messages(query_id: int, status: int, rows: list[Fields]) -> Iterator[bytes]:
     """Yield the encoded messages of a query result."""
-    for start in range(0, max(len(rows), 1), ROWS_PER_PART):
-        some = rows[start : start + ROWS_PER_PART]
+    for start in range(0, max(len(rows), 1), ROWS_PER_RESULT_MESSAGE):
+        some = rows[start : start + ROWS_PER_RESULT_MESSAGE]
         yield encode_result_part(
-            QueryResultPart(number, status, start + ROWS_PER_PART < len(rows), some)
+            QueryResultPart(query_id, status, start + ROWS_PER_RESULT_MESSAGE < len(rows), some)
         )
 
 

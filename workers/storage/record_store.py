@@ -1,8 +1,8 @@
 """The interface of a key-value store for registrations: AoR documents and a change feed.
 
 A backend is one module with one `KeyValueLocationStore` subclass (see redis_store.py) and an entry
-in `KEY_VALUE_BACKENDS`. Its methods raise one of `errors` when the store is unavailable. The error
-handling is here, shared by all backends.
+in `KEY_VALUE_BACKENDS`. Its methods raise one of its `unavailable_exceptions` when the store is
+unavailable. The error handling is here, shared by all backends.
 """
 
 from __future__ import annotations
@@ -75,7 +75,8 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
     def connect(self) -> str:
         """Open the connection and return an id that changes when the server restarts.
 
-        Raise one of `errors` if the server does not accept writes, such as a replica.
+        Raise one of `unavailable_exceptions` if the server does not accept writes, such as a
+        replica.
         """
 
     @abstractmethod
@@ -120,7 +121,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
     # -- Shared by all backends ------------------------------------------------------------------
 
     def run_operation(self, work: Callable[..., Result], *values: Any) -> Result:
-        """Call a backend method, connecting if needed. Raise Unavailable on failure.
+        """Call a backend method, connecting if needed. Raise `DatabaseUnavailable` on failure.
 
         The call is retried on a new connection if the old one was closed while idle. A write cannot
         be applied twice, because its first attempt changes the version.

@@ -9,7 +9,7 @@ from proxy.features.auth.user_queries import AliasQuery, UrisQuery
 from proxy.registrar.domains import normalize_domain
 from proxy.storage.queries import QueryKind, StorageQuery
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.gateways import ROUTING
+from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import InternalMessage, send_internal_message
 from workers.runtime.user_cache import (
     clear_subscriber_cache,
@@ -41,7 +41,7 @@ class RowCacheInvalidator:
             send_internal_message(self._child, worker, InternalMessage.RELOAD_LIST, number)
         config = self._child.config
         read = {config.media.table, *(each.table for each in config.gateways.values())}
-        if read & {ROUTING if name.startswith("dr_") else name for name in changes}:
+        if read & {DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes}:
             self._gateways.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
         if USER_KEY_LENGTHS.keys() & changes.keys():
             self._invalidate_users(changes)

@@ -25,12 +25,12 @@ class BulkRowUpserter:
         self._sql, names = _compile_positional(
             statements.upsert_unless_older(rows, dialect_family(dialect)), dialect
         )
-        self._values = itemgetter(*names)
+        self._row_to_tuple = itemgetter(*names)
 
     def upsert_rows(self, connection: Connection, rows: Sequence[Row]) -> None:
         """Insert the rows, or update the existing rows with the same keys."""
         for some in split_into_write_chunks(rows):
-            connection.exec_driver_sql(self._sql, [self._values(row) for row in some])
+            connection.exec_driver_sql(self._sql, [self._row_to_tuple(row) for row in some])
 
 
 class BulkContactRefresher:
@@ -39,7 +39,7 @@ class BulkContactRefresher:
     def __init__(self, dialect: Dialect) -> None:
         kind = dialect_family(dialect)
         self._sql, names = _compile_positional(statements.update_refreshed_contact(kind), dialect)
-        self._values = itemgetter(*map(REFRESH_PARAMETERS.index, names))
+        self._row_to_tuple = itemgetter(*map(REFRESH_PARAMETERS.index, names))
         self._rowcount_per_row = 2 if kind == "mysql" else 1
 
     def refresh_rows(self, connection: Connection, rows: Sequence[RefreshValues]) -> bool:
@@ -50,7 +50,7 @@ class BulkContactRefresher:
         """
         counted = 0
         for some in split_into_write_chunks(rows):
-            values = [self._values(row) for row in some]
+            values = [self._row_to_tuple(row) for row in some]
             counted += connection.exec_driver_sql(self._sql, values).rowcount
         return counted == self._rowcount_per_row * len(rows)
 

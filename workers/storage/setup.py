@@ -83,14 +83,14 @@ def _create_password_trigger(connection: Connection) -> list[str]:
     return [f"trigger {TRIGGER_NAME} created"]
 
 
-def password_trigger_sql(kind: str) -> str:
+def password_trigger_sql(dialect_name: str) -> str:
     """Return the SQL that creates the trigger which clears a user's outdated password hashes.
 
-    When `ha1` changes, the trigger clears the other hashes that were not changed with it. `kind` is
-    the SQL dialect.
+    When `ha1` changes, the trigger clears the other hashes that were not changed with it.
+    `dialect_name` is the SQL dialect.
     """
     table = schema.subscriber.name
-    if kind == "sqlite":
+    if dialect_name == "sqlite":
         emptied = ", ".join(
             f"{name} = CASE WHEN NEW.{name} = OLD.{name} THEN '' ELSE {name} END"
             for name in OTHER_HASH_COLUMNS
@@ -99,7 +99,7 @@ def password_trigger_sql(kind: str) -> str:
             f"CREATE TRIGGER {TRIGGER_NAME} AFTER UPDATE OF ha1 ON {table} WHEN NEW.ha1 <> OLD.ha1 "
             f"BEGIN UPDATE {table} SET {emptied} WHERE id = NEW.id; END"
         )
-    if kind == "postgresql":
+    if dialect_name == "postgresql":
         emptied = " ".join(
             f"IF NEW.{name} = OLD.{name} THEN NEW.{name} := ''; END IF;"
             for name in OTHER_HASH_COLUMNS
@@ -121,14 +121,14 @@ def create_tables(url: str) -> list[str]:
     """Create the missing tables and return a message for each action."""
     if store_class_for_url(url):
         return check_database(url)  # a key-value store needs no schema
-    return _change_schema(url, _create, _create_password_trigger)
+    return _change_schema(url, _create_missing_tables, _create_password_trigger)
 
 
 def upgrade_tables(url: str) -> list[str]:
     """Add missing tables and columns, update `version`, and return a message for each action."""
     if store_class_for_url(url):
         return check_database(url)
-    return _change_schema(url, _create, _upgrade, _create_password_trigger)
+    return _change_schema(url, _create_missing_tables, _upgrade_schema, _create_password_trigger)
 
 
 def _change_schema(url: str, *steps: Callable[[Connection], list[str]]) -> list[str]:
@@ -210,12 +210,13 @@ def _chown_to_directory_owner(file: Path) -> None:
         os.chown(file, folder.st_uid, folder.st_gid)
 
 
-def _create(connection: Connection) -> list[str]:
+def _create_missing_tables(connection: Connection) -> list[str]:
     kamailio = KamailioTables(connection)
     made = [
         table
         for table in schema.METADATA.sorted_tables
-        if table.name not in kamailio.existing and not _is_reserved(table, kamailio)
+        if table.name not in kamailio.existing_tables
+        and not _is_reserved_for_kamailio(table, kamailio)
     ]
     schema.METADATA.create_all(connection, tables=made, checkfirst=False)
     for table in made:
@@ -224,12 +225,12 @@ def _create(connection: Connection) -> list[str]:
     return [f"table {table.name} created" for table in made]
 
 
-def _is_reserved(table: Table, kamailio: KamailioTables) -> bool:
+def _is_reserved_for_kamailio(table: Table, kamailio: KamailioTables) -> bool:
     """Return True if sipherd must not create this table because the database is Kamailio's.
 
     This applies to the tables whose names Kamailio also uses.
     """
-    return kamailio.owns_database and table.name in kamailio_schema.VERSIONS
+    return kamailio.owns_database and table.name in kamailio_schema.KAMAILIO_TABLE_VERSIONS
 
 
 def _own_tables(connection: Connection) -> dict[Table, int]:
@@ -241,12 +242,12 @@ def _own_tables(connection: Connection) -> dict[Table, int]:
     return {
         table: number
         for table, number in schema.VERSIONS.items()
-        if table.name in kamailio.existing - kamailio.names
-        or (table.name not in kamailio.existing and not kamailio.owns_database)
+        if table.name in kamailio.existing_tables - kamailio.names
+        or (table.name not in kamailio.existing_tables and not kamailio.owns_database)
     }
 
 
-def _upgrade(connection: Connection) -> list[str]:
+def _upgrade_schema(connection: Connection) -> list[str]:
     done = []
     for table, missing in _missing_columns(connection):
         for column in missing:
@@ -323,7 +324,7 @@ def describe_schema(url: str) -> list[str]:
         kamailio = KamailioTables(connection)
         if not kamailio.owns_database:
             borrowed = f", with Kamailio's {', '.join(sorted(kamailio.names))}"
-            is_empty = not any(table.name in kamailio.existing for table in schema.VERSIONS)
+            is_empty = not any(table.name in kamailio.existing_tables for table in schema.VERSIONS)
             return [] if is_empty else [f"OpenSIPS' schema{borrowed if kamailio.names else ''}"]
         return ["Kamailio's schema, which sipherd does not alter"]
 
@@ -360,11 +361,14 @@ def _incompatible_columns(connection: Connection) -> list[tuple[Table, str]]:
     return found
 
 
-def _type_mismatch(kind: TypeEngine[Any], wanted: TypeEngine[Any]) -> str:
-    if isinstance(wanted, Integer | Float):
-        return "" if isinstance(kind, Numeric | Integer | Float) else "is not numeric"
-    width, least = getattr(kind, "length", None), getattr(wanted, "length", None) or MIN_TEXT_WIDTH
-    if isinstance(wanted, String) and width is not None and width < least:
+def _type_mismatch(actual_type: TypeEngine[Any], expected_type: TypeEngine[Any]) -> str:
+    if isinstance(expected_type, Integer | Float):
+        return "" if isinstance(actual_type, Numeric | Integer | Float) else "is not numeric"
+    width, least = (
+        getattr(actual_type, "length", None),
+        getattr(expected_type, "length", None) or MIN_TEXT_WIDTH,
+    )
+    if isinstance(expected_type, String) and width is not None and width < least:
         return f"holds {width} characters but needs {least}"
     return ""
 
@@ -419,16 +423,18 @@ def parse_record_listing(lines: Iterable[str]) -> RecordChecksums:
     return found
 
 
-def diff_record_listings(here: RecordChecksums, there: RecordChecksums) -> list[str]:
+def diff_record_listings(
+    local_listing: RecordChecksums, remote_listing: RecordChecksums
+) -> list[str]:
     """Compare two nodes' `sipherd db rows` output and return a message per difference."""
     found = []
-    for record in sorted(here.keys() | there.keys()):
+    for record in sorted(local_listing.keys() | remote_listing.keys()):
         table, key = record
         name = " ".join(map(str, orjson.loads(key)))
-        if record not in there:
+        if record not in remote_listing:
             found.append(f"{table} {name}: only on this node")
-        elif record not in here:
+        elif record not in local_listing:
             found.append(f"{table} {name}: only on the other node")
-        elif here[record] != there[record]:
+        elif local_listing[record] != remote_listing[record]:
             found.append(f"{table} {name}: differs")
     return found

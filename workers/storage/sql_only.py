@@ -60,10 +60,10 @@ class SqlOnlyRegistrar:
         self.apply_settings()
         self.select = statements.select_user_contacts(lock=False)
         self.select_locked = statements.select_user_contacts(lock=True)
-        self.writers: dict[str, BulkRowUpserter] = {}
+        self.upserters_by_dialect: dict[str, BulkRowUpserter] = {}
         self.clocks: dict[str, DatabaseClock] = {}
         self.preserved_columns = OpensipsDataCache()  # for the rows that were read last
-        self.sweep_at = 0.0
+        self.next_expiry_sweep_at = 0.0
 
     def apply_settings(self) -> None:
         """Rebuild the registrar from the current configuration, at startup and after a reload."""
@@ -78,28 +78,28 @@ class SqlOnlyRegistrar:
         self.registrar = Registrar(self.table, rules, HybridClock(), LocationErrorCounts(), witness)
         self.domains_generation = 0  # generation of the `domain` list in use
 
-    def handle_register(self, question: StorageQuery) -> None:
+    def handle_register(self, query: StorageQuery) -> None:
         """Process a REGISTER in one transaction and send the result to the worker."""
-        datagram, source, listener = (field or b"" for field in question.fields)
+        datagram, source, listener = (field or b"" for field in query.fields)
         self._refresh_domains()
         try:
             message = parse(datagram)
             aor = self.registrar.rules.domains.aor_key_for_uri(parse_uri(message.to_addr.uri))
             result = self._save_with_fallback(message, aor, source, listener)
         except DatabaseUnavailable:
-            self.query_handler.send_result(question, QueryStatus.UNAVAILABLE, [])
+            self.query_handler.send_result(query, QueryStatus.UNAVAILABLE, [])
         except (SqlSchemaMismatch, BadMessage) as error:
             self.child.log.error("register failed", error=error)
-            self.query_handler.send_result(question, QueryStatus.FAILED, [])
+            self.query_handler.send_result(query, QueryStatus.FAILED, [])
         except SqlStatementRejected as error:
             self.counters.add(STORAGE_ROWS_REFUSED)
             self.child.log.error("row refused", table=location.name, key=aor, error=error)
             self.query_handler.send_result(
-                question, QueryStatus.ANSWERED, [[b"500", reason_phrase(500), b""]]
+                query, QueryStatus.ANSWERED, [[b"500", reason_phrase(500), b""]]
             )
         else:
             row: list[bytes | None] = [b"%d" % result.status, result.reason, result.headers]
-            self.query_handler.send_result(question, QueryStatus.ANSWERED, [row])
+            self.query_handler.send_result(query, QueryStatus.ANSWERED, [row])
 
     def _refresh_domains(self) -> None:
         """Update the registrar's domains from the `domain` list that the workers use."""
@@ -121,7 +121,7 @@ class SqlOnlyRegistrar:
         except SqlSchemaMismatch:
             raise
         except SqlStatementRejected:
-            return self.stores.run_in_transaction(partial(save, plainly=True))
+            return self.stores.run_in_transaction(partial(save, ascii_only=True))
 
     def _save(
         self,
@@ -130,7 +130,7 @@ class SqlOnlyRegistrar:
         aor: bytes,
         source: bytes,
         listener: bytes,
-        plainly: bool = False,
+        ascii_only: bool = False,
     ) -> RegisterResult:
         stored, known = self._read_bindings(connection, aor, locked=True)
         self._set_private_record(aor, stored)
@@ -140,7 +140,7 @@ class SqlOnlyRegistrar:
         self._set_private_record(aor, [])
         if result.is_record_changed:
             bindings = decode(payload) if payload is not None else []
-            self._write_changes(connection, aor, known, bindings, plainly)
+            self._write_changes(connection, aor, known, bindings, ascii_only)
         return result
 
     def _read_bindings(
@@ -171,13 +171,13 @@ class SqlOnlyRegistrar:
         self,
         connection: Connection,
         aor: bytes,
-        known: KnownDatabaseRows,
+        stored_rows: KnownDatabaseRows,
         bindings: list[Binding],
-        plainly: bool,
+        ascii_only: bool,
     ) -> None:
         as_time = self._clock_of(connection).to_datetime_string
         change = compute_row_changes(
-            aor, known, bindings, as_time, self.match_call_id, self.omitted_domain
+            aor, stored_rows, bindings, as_time, self.match_call_id, self.omitted_domain
         )
         if change is None:
             return
@@ -191,39 +191,41 @@ class SqlOnlyRegistrar:
             connection.execute(statements.delete_unless_newer(statements.LOCATION, kind), gone)
         if change.rows_to_write:
             dialect = connection.dialect
-            if dialect.name not in self.writers:
-                self.writers[dialect.name] = BulkRowUpserter(statements.LOCATION, dialect)
+            if dialect.name not in self.upserters_by_dialect:
+                self.upserters_by_dialect[dialect.name] = BulkRowUpserter(
+                    statements.LOCATION, dialect
+                )
             rows = (
                 [ascii_only_row(row) for row in change.rows_to_write]
-                if plainly
+                if ascii_only
                 else change.rows_to_write
             )
-            self.writers[dialect.name].upsert_rows(connection, rows)
+            self.upserters_by_dialect[dialect.name].upsert_rows(connection, rows)
 
-    def handle_location_lookup(self, question: StorageQuery) -> None:
+    def handle_location_lookup(self, query: StorageQuery) -> None:
         """Send the worker an AoR's bindings, encoded as a location table record."""
-        aor = question.fields[0] or b""
+        aor = query.fields[0] or b""
         try:
             bindings, _ = self.stores.run_in_transaction(
                 lambda connection: self._read_bindings(connection, aor, locked=False), writes=False
             )
             rows: list[list[bytes | None]] = [[encode(bindings)]] if bindings else []
         except DatabaseUnavailable:
-            self.query_handler.send_result(question, QueryStatus.UNAVAILABLE, [])
+            self.query_handler.send_result(query, QueryStatus.UNAVAILABLE, [])
         # a caller can dial such characters, but no row can contain them
         except UnsupportedCharacters:
-            self.query_handler.send_result(question, QueryStatus.ANSWERED, [])
+            self.query_handler.send_result(query, QueryStatus.ANSWERED, [])
         except (SqlStatementRejected, CorruptRecord) as error:
             self.child.log.error("lookup failed", error=error)
-            self.query_handler.send_result(question, QueryStatus.FAILED, [])
+            self.query_handler.send_result(query, QueryStatus.FAILED, [])
         else:
-            self.query_handler.send_result(question, QueryStatus.ANSWERED, rows)
+            self.query_handler.send_result(query, QueryStatus.ANSWERED, rows)
 
     def delete_expired_contacts(self, now: float) -> None:
         """Delete expired rows periodically. Any number of servers may do this concurrently."""
-        if now < self.sweep_at:
+        if now < self.next_expiry_sweep_at:
             return
-        self.sweep_at = now + SWEEP_INTERVAL_S
+        self.next_expiry_sweep_at = now + SWEEP_INTERVAL_S
         try:
             for aor, binding in self.stores.run_in_transaction(self._delete_expired):
                 self.child.log.add_to_history(expiry_event(aor, binding))

@@ -1,12 +1,11 @@
 """A group of databases of one kind, and the selection of those that receive writes.
 
-failover: the first available database is used, with failback as soon as an earlier one recovers.
+The `[storage] policy` setting has three values. With `failover`, the first available database is
+used, with failback as soon as an earlier one recovers. With `parallel`, all available databases are
+written to, and reads go to the first. `round-robin` is like `failover` but rotates reads, for
+databases that replicate among themselves.
 
-parallel: all available databases are written to, and reads go to the first.
-
-round-robin: like failover, for databases that replicate among themselves; reads rotate.
-
-A database that was down or unused is compared with the table before it counts as in sync.
+A database that was down or unused is compared with the in-memory table before it counts as in sync.
 """
 
 from __future__ import annotations
@@ -43,12 +42,12 @@ class MirroredDatabase:
         database = self.database
         return bool(database.breaker.failures or (database.is_read_only and self.mirrors))
 
-    def requires_table(self, followed: MirroredTable[Any]) -> bool:
+    def requires_table(self, mirror: MirroredTable[Any]) -> bool:
         """Return True if a failure to write this table means that the database must not be used.
 
         That is the case if the table is essential, or if the database itself is down or read-only.
         """
-        return followed.is_required_for_database or self.is_unusable
+        return mirror.is_required_for_database or self.is_unusable
 
 
 class DatabaseGroup:
@@ -106,10 +105,10 @@ class DatabaseGroup:
                     with suppress(DatabaseUnavailable):
                         self._load(each)
 
-    def _load(self, followed: MirroredTable[Any]) -> None:
-        changed = followed.reconcile_with_database()
-        self.loaded.add(followed.table_id)
-        names = {"table": followed.table_name, "database": followed.name}
+    def _load(self, mirror: MirroredTable[Any]) -> None:
+        changed = mirror.reconcile_with_database()
+        self.loaded.add(mirror.table_id)
+        names = {"table": mirror.table_name, "database": mirror.name}
         self.log.info("rows loaded", **names, records=changed)
 
     def _try_activate(self, store: MirroredDatabase) -> bool:
@@ -125,15 +124,15 @@ class DatabaseGroup:
                     return False
         return True
 
-    def _synchronize(self, followed: MirroredTable[Any]) -> None:
-        if not followed.is_in_sync:
-            self._load(followed)
+    def _synchronize(self, mirror: MirroredTable[Any]) -> None:
+        if not mirror.is_in_sync:
+            self._load(mirror)
         else:
             # first, because another node may have removed a pending contact
-            followed.poll_remote_changes()
-            followed.start_rescan()
-        followed.flush()
-        followed.retry_at = 0.0
+            mirror.poll_remote_changes()
+            mirror.start_rescan()
+        mirror.flush()
+        mirror.retry_at = 0.0
 
     def continue_rescan(self) -> bool:
         """Run one step of rereading the databases after an outage; True if more remains."""

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from sqlalchemy import bindparam, select
 
-from proxy.features.auth.result_cache import FOUND, UserCache
+from proxy.features.auth.result_cache import RESULT_FOUND, UserCache
 from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.registrar.domains import normalize_domain
 from proxy.storage import schema
@@ -102,5 +102,5 @@ class SubscriberPreloader:
         known = self.cache.get_result(question.cache_key)
         if not self.cache.is_fresh(known, wall) or self.cache.needs_refresh(known, wall):
             self.cache.store_result(
-                question.cache_key, FOUND, question.encode_result_rows([fields]) or b"", wall
+                question.cache_key, RESULT_FOUND, question.encode_result_rows([fields]) or b"", wall
             )

@@ -38,9 +38,9 @@ from workers.storage.setup import run_in_db_transaction
 
 HASH_LENGTHS: Final = {"ha1": 32, "ha1_sha256": 64, "ha1_sha512t256": 64, "ha1b": 32}  # hex digits
 MAX_NAME_CHARS: Final = 64  # the width of the columns `username` and `domain`
-BULK_ROWS: Final = 2_000  # per statement
+ROWS_PER_STATEMENT: Final = 2_000  # per statement
 
-_user = schema.subscriber.c
+_subscriber_columns = schema.subscriber.c
 
 
 class UserWrite(NamedTuple):
@@ -149,7 +149,7 @@ def with_password(
 def find_user(connection: Connection, name: str, domain: str) -> RowMapping | None:
     """Return a user's row, or None. The name is case-sensitive even if the database is not."""
     rows = connection.execute(SELECT_SUBSCRIBERS.where(_user_condition(name, domain))).mappings()
-    return next((row for row in rows.all() if _text(row["username"]) == name), None)
+    return next((row for row in rows.all() if _column_text(row["username"]) == name), None)
 
 
 def delete_user(connection: Connection, name: str, domain: str) -> list[tuple[str, str]] | None:
@@ -170,7 +170,10 @@ def delete_user(connection: Connection, name: str, domain: str) -> list[tuple[st
             others = and_(columns.username == name, domain_sql_condition(columns.domain, domain))
             if table is schema.dbaliases:
                 query = select(columns.alias_username, columns.alias_domain).where(others)
-                aliases = [(_text(user), _text(host)) for user, host in connection.execute(query)]
+                aliases = [
+                    (_column_text(user), _column_text(host))
+                    for user, host in connection.execute(query)
+                ]
             connection.execute(delete(table).where(others))
     return aliases
 
@@ -189,7 +192,7 @@ def write_users(
     planner = _WritePlanner(connection, users, needs_plaintext)
     outcomes: list[WriteOutcome] = []
     # Work in chunks, because the database ends a transaction that is idle for some seconds.
-    for chunk in split_into_write_chunks(users, BULK_ROWS):
+    for chunk in split_into_write_chunks(users, ROWS_PER_STATEMENT):
         outcomes += [planner.plan(index, user) for index, user in enumerate(chunk, len(outcomes))]
         planner.flush()
         if on_progress is not None:
@@ -208,19 +211,28 @@ class _WritePlanner:
             each["name"]: each["type"] for each in inspect(connection).get_columns("subscriber")
         }
         # Other schema versions lack some of the credential columns.
-        self._blank = {name: "" for name in ("password", *HASH_LENGTHS) if name in types}
+        self._blank_credentials = {
+            name: "" for name in ("password", *HASH_LENGTHS) if name in types
+        }
         is_unlimited = connection.dialect.name == "sqlite"
         self._password_width = None if is_unlimited else getattr(types["password"], "length", None)
-        self._is_single = len(users) == 1
-        self._stored: dict[tuple[str, str], list[RowMapping]] = {}
-        self._folded: set[tuple[str, str]] = set()
-        query = select(_user.id, _user.username, _user.domain, *(_user[n] for n in self._blank))
-        query = query.where(_user.username.in_(bindparam("names", expanding=True)))
-        for names in split_into_write_chunks(sorted({user.name for user in users}), BULK_ROWS):
+        self._is_single_user = len(users) == 1
+        self._stored_rows_by_user: dict[tuple[str, str], list[RowMapping]] = {}
+        self._casefolded_users: set[tuple[str, str]] = set()
+        query = select(
+            _subscriber_columns.id,
+            _subscriber_columns.username,
+            _subscriber_columns.domain,
+            *(_subscriber_columns[n] for n in self._blank_credentials),
+        )
+        query = query.where(_subscriber_columns.username.in_(bindparam("names", expanding=True)))
+        for names in split_into_write_chunks(
+            sorted({user.name for user in users}), ROWS_PER_STATEMENT
+        ):
             for row in connection.execute(query, {"names": names}).mappings():
-                key = _text(row["username"]), _normalized(row["domain"])
-                self._stored.setdefault(key, []).append(row)
-                self._folded.add((key[0].casefold(), key[1]))
+                key = _column_text(row["username"]), _normalize_domain_column(row["domain"])
+                self._stored_rows_by_user.setdefault(key, []).append(row)
+                self._casefolded_users.add((key[0].casefold(), key[1]))
         self.inserts: list[dict[str, Any]] = []
         self.updates: list[dict[str, Any]] = []
 
@@ -229,8 +241,12 @@ class _WritePlanner:
 
         The rows to write are only collected here; `flush` writes them.
         """
-        rows = self._stored.get((user.name, user.domain), [])
-        given = {name: value for name, value in user.credentials.items() if name in self._blank}
+        rows = self._stored_rows_by_user.get((user.name, user.domain), [])
+        given = {
+            name: value
+            for name, value in user.credentials.items()
+            if name in self._blank_credentials
+        }
         if user.credentials and not given:
             raise UserRejected(index, "ha1", "the table has no column for these hashes")
         if rows and all(row[name] == value for row in rows for name, value in given.items()):
@@ -238,11 +254,13 @@ class _WritePlanner:
         self._check_credentials(index, given)
         for row in rows:
             identity = {"id": row["id"], "username": row["username"], "domain": row["domain"]}
-            self.updates.append(identity | self._blank | given)
+            self.updates.append(identity | self._blank_credentials | given)
         if rows:
             return WriteOutcome.CHANGED
         self._check_new_name(index, user)
-        self.inserts.append({"username": user.name, "domain": user.domain, **self._blank, **given})
+        self.inserts.append(
+            {"username": user.name, "domain": user.domain, **self._blank_credentials, **given}
+        )
         return WriteOutcome.ADDED
 
     def flush(self) -> None:
@@ -260,17 +278,20 @@ class _WritePlanner:
         if len(self.updates) > 1 and dialect_family(self._connection.dialect) == "mysql":
             # Its driver sends many INSERTs as one statement, but each UPDATE as a round trip.
             upsert = mysql.insert(schema.subscriber)
-            values = {name: upsert.inserted[name] for name in self._blank}
+            values = {name: upsert.inserted[name] for name in self._blank_credentials}
             return [(upsert.on_duplicate_key_update(values), self.updates), additions]
-        change = update(schema.subscriber).where(_user.id == bindparam("row_id"))
-        rows = [{"row_id": row["id"], **{n: row[n] for n in self._blank}} for row in self.updates]
+        change = update(schema.subscriber).where(_subscriber_columns.id == bindparam("row_id"))
+        rows = [
+            {"row_id": row["id"], **{n: row[n] for n in self._blank_credentials}}
+            for row in self.updates
+        ]
         return [(change, rows), additions]
 
-    def _check_credentials(self, index: int, given: dict[str, str]) -> None:
-        password, width = given.get("password", ""), self._password_width
-        if not given:
+    def _check_credentials(self, index: int, credentials: dict[str, str]) -> None:
+        password, width = credentials.get("password", ""), self._password_width
+        if not credentials:
             raise UserRejected(index, "password", "a new user needs a password or ha1")
-        if self._needs_plaintext and not password and any(given.values()):
+        if self._needs_plaintext and not password and any(credentials.values()):
             raise UserRejected(index, "password", "[auth] calculate_ha1 needs the password itself")
         if width and len(password) > width:
             reason = f"the column password holds at most {width} characters"
@@ -285,14 +306,14 @@ class _WritePlanner:
         differ just in letter case are checked; the unique index catches other conflicts.
         """
         name, domain = user.name, user.domain
-        if not self._is_single and (name.casefold(), domain) not in self._folded:
+        if not self._is_single_user and (name.casefold(), domain) not in self._casefolded_users:
             return
         if other := _conflicting_username(self._connection, name, domain):
             reason = f"the database cannot distinguish {name}@{domain} from {other}@{domain}"
             raise UserRejected(index, "id", reason)
 
 
-def _text(value: Any) -> str:
+def _column_text(value: Any) -> str:
     """Return a column value as a string, decoding it as UTF-8 if the column is binary."""
     return (
         value
@@ -301,15 +322,15 @@ def _text(value: Any) -> str:
     )
 
 
-def _normalized(domain: Any) -> str:
-    return normalize_domain(_text(domain).encode()).decode()
+def _normalize_domain_column(domain: Any) -> str:
+    return normalize_domain(_column_text(domain).encode()).decode()
 
 
 def list_subscribers(url: str) -> list[str]:
     """Return all subscribers as user@domain, sorted by domain and name."""
 
     def work(connection: Connection) -> list[str]:
-        rows = connection.execute(select(_user.username, _user.domain))
+        rows = connection.execute(select(_subscriber_columns.username, _subscriber_columns.domain))
         found = sorted(
             (normalize_domain(f"{domain}".encode()).decode(), name) for name, domain in rows
         )
@@ -319,7 +340,10 @@ def list_subscribers(url: str) -> list[str]:
 
 
 def _user_condition(name: str, domain: str) -> ColumnElement[bool]:
-    return and_(_user.username == name, domain_sql_condition(_user.domain, domain))
+    return and_(
+        _subscriber_columns.username == name,
+        domain_sql_condition(_subscriber_columns.domain, domain),
+    )
 
 
 def _conflicting_username(connection: Connection, name: str, domain: str) -> str:
@@ -328,7 +352,7 @@ def _conflicting_username(connection: Connection, name: str, domain: str) -> str
     The database may ignore case, but SIP usernames are case-sensitive.
     """
     found = connection.execute(
-        select(_user.username).where(_user_condition(name, domain))
+        select(_subscriber_columns.username).where(_user_condition(name, domain))
     ).scalars()
     names = [(column_to_field(each) or b"").decode("utf-8", "replace") for each in found]
     return names[0] if names and name not in names else ""

@@ -6,7 +6,7 @@ from typing import Final
 
 from sqlalchemy import Table, false, literal_column, select
 
-from proxy.shm.node_conditions import READS_SUBSCRIBERS, read_condition
+from proxy.shm.node_conditions import USES_SUBSCRIBER_DB_KEY, read_condition
 from proxy.storage import schema
 from proxy.storage.modes import SQL_ONLY
 from proxy.storage.queries import QueryKind
@@ -30,7 +30,7 @@ class RequiredTableCheck:
 
     def __init__(self, child: ChildProcessContext, databases: DatabaseSet) -> None:
         self._child, self._databases = child, databases
-        self._checked: list[str] = []
+        self._checked_tables: list[str] = []
         self._next_check_at = 0.0
         self.missing: list[str] = []
 
@@ -42,8 +42,8 @@ class RequiredTableCheck:
         """
         failed = {kind: TABLES_BY_QUERY[kind] for kind in failed_queries & TABLES_BY_QUERY.keys()}
         tables = {each.name: each for each in (*self._required_tables(), *failed.values())}
-        is_known = [*tables] == self._checked
-        self._checked = [*tables]
+        is_known = [*tables] == self._checked_tables
+        self._checked_tables = [*tables]
         delay = 0.0 if failed or self.missing else CHECK_INTERVAL_S - RECHECK_INTERVAL_S
         if is_known and now < self._next_check_at + delay:
             return False
@@ -58,7 +58,7 @@ class RequiredTableCheck:
 
     def _required_tables(self) -> list[Table]:
         tables = []
-        if read_condition(self._child.tables.runs, READS_SUBSCRIBERS):
+        if read_condition(self._child.tables.runs, USES_SUBSCRIBER_DB_KEY):
             tables.append(schema.subscriber)
         if self._child.config.storage.mode == SQL_ONLY:
             tables.append(schema.location)

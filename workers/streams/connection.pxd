@@ -30,7 +30,7 @@ cdef class StreamConnection(TimerOwner):
     cdef public bint is_handshake_queued
     cdef public Address destination
     cdef public double last_received_at
-    cdef public double partial_since
+    cdef public double partial_message_since
     cdef public bint has_received_message
     cdef public bytes output
     cdef list extra_output

@@ -67,7 +67,7 @@ class StreamConnection(TimerOwner):
         self.is_handshake_queued = False  # queued for handshake processing
         self.destination: Address | None = None  # destination of an outbound connection
         self.last_received_at = now  # time of the last received bytes
-        self.partial_since = 0.0  # start time of an incomplete message; 0: none
+        self.partial_message_since = 0.0  # start time of an incomplete message; 0: none
         self.has_received_message = False  # a complete message has been received
         self.output = b""  # to be written at the end of the loop iteration
         self.extra_output: list[bytes] | None = None  # further output chunks

@@ -19,9 +19,10 @@ from workers.streams.socket_calls cimport (
     transmit,
 )
 
-cdef int LARGEST_FD, INTERNAL_LISTENER, ACK_KIND, CANCEL_KIND, PROVISIONAL, CLOSED, CONNECTING, OPEN
-cdef int OUT
-cdef int BATCH_SIZE, ACCEPTS_PER_ITERATION, STATUS_AT
+cdef int LARGEST_FD, INTERNAL_LISTENER, ACK_METHOD_INITIAL, CANCEL_METHOD_INITIAL
+cdef int PROVISIONAL_FIRST_DIGIT, CLOSED, CONNECTING, OPEN
+cdef int EPOLL_WRITABLE
+cdef int BATCH_SIZE, ACCEPTS_PER_ITERATION, STATUS_CODE_OFFSET
 cdef int HANDSHAKE_TIMER, IDLE_CHECK_TIMER, PARTIAL_MESSAGE_TIMER
 cdef double IDLE_TIMEOUT_S, FIRST_MESSAGE_TIMEOUT_S, IDLE_CHECK_INTERVAL_S
 cdef bytes PING, PONG
@@ -40,7 +41,7 @@ cdef class StreamLoop(OpenConnections):
                    mask=int,
                    event="long long", is_busy=bint)
     cpdef list run_iteration(self, list events)
-    cpdef list wait_for_events(self, double longest)
+    cpdef list wait_for_events(self, double timeout_s)
     @cython.locals(data=bytes)
     cpdef bint _on_readable(self, StreamConnection connection) except *
     @cython.locals(data=bytes)

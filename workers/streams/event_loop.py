@@ -55,12 +55,12 @@ if TYPE_CHECKING:
     from workers.streams.worker_dispatch import WorkerDispatcher
     from workers.system.stream_listeners import StreamListener
 
-OUT: Final = select.EPOLLOUT
+EPOLL_WRITABLE: Final = select.EPOLLOUT
 LARGEST_FD: Final = 0x7FFFFFFF
-ACK_KIND: Final = ord("A")  # `HeaderScan.method_kind` of an ACK, which gets no response
-CANCEL_KIND: Final = ord("C")
-STATUS_AT: Final = len("SIP/2.0 ")  # offset of the status code in a response
-PROVISIONAL: Final = ord("1")  # first digit of a provisional response
+ACK_METHOD_INITIAL: Final = ord("A")  # `HeaderScan.method_kind` of an ACK, which gets no response
+CANCEL_METHOD_INITIAL: Final = ord("C")
+STATUS_CODE_OFFSET: Final = len("SIP/2.0 ")  # offset of the status code in a response
+PROVISIONAL_FIRST_DIGIT: Final = ord("1")  # first digit of a provisional response
 BATCH_SIZE: Final = 256  # worker messages, and events, processed per iteration
 # accepts, and handshakes, per iteration; limits the delay for others
 ACCEPTS_PER_ITERATION: Final = 16
@@ -122,9 +122,9 @@ class StreamLoop(OpenConnections):
             fd, mask = event & LARGEST_FD, event >> 32
             connection = self.connections.get(fd)
             if connection is not None:
-                if mask & OUT:
+                if mask & EPOLL_WRITABLE:
                     self._on_writable(connection)
-                if mask != OUT and self._on_readable(connection):
+                if mask != EPOLL_WRITABLE and self._on_readable(connection):
                     heard.append(connection)
             elif fd in self.listeners:
                 callers.append(self.listeners[fd])
@@ -150,17 +150,17 @@ class StreamLoop(OpenConnections):
         self.dispatcher.wake_workers()
         return others
 
-    def wait_for_events(self, longest: float) -> list[int]:
-        """Wait up to `longest` seconds for I/O, a worker message or a timer; return the events."""
+    def wait_for_events(self, timeout_s: float) -> list[int]:
+        """Wait up to `timeout_s` for I/O, a worker message or a timer; return the events."""
         if len(self.handshaking) > 0 and self.admission.is_at_handshake_limit:
-            longest = min(longest, HANDSHAKE_STALL_S)
+            timeout_s = min(timeout_s, HANDSHAKE_STALL_S)
         if self.pending_handshakes or not self.inbox.request_wakeup():
-            longest = 0.0
+            timeout_s = 0.0
         else:
             deadline = self.timers.next_deadline()
             if deadline is not None:
-                longest = min(longest, max(deadline - time.monotonic(), 0.0))
-        events = wait_epoll(self.poll_fd, longest)
+                timeout_s = min(timeout_s, max(deadline - time.monotonic(), 0.0))
+        events = wait_epoll(self.poll_fd, timeout_s)
         self.inbox.cancel_wakeup_request()
         return events
 
@@ -259,7 +259,7 @@ class StreamLoop(OpenConnections):
         if at < size:
             self._process_fragments(connection, data[at:])
         elif size:  # a partial TLS record yields no plaintext and must not reset the timer
-            connection.partial_since = 0.0
+            connection.partial_message_since = 0.0
         if connection.has_output():
             self.pending_writes.append(connection)
 
@@ -276,9 +276,9 @@ class StreamLoop(OpenConnections):
         if fault is not None:
             self._on_framing_error(connection, fault)
         elif not connection.partial_message_bytes():
-            connection.partial_since = 0.0
-        elif messages or not connection.partial_since:  # a new partial message has started
-            connection.partial_since = self.now
+            connection.partial_message_since = 0.0
+        elif messages or not connection.partial_message_since:  # a new partial message has started
+            connection.partial_message_since = self.now
             self.timers.start(
                 self.now, PARTIAL_MESSAGE_TIMEOUT_S, connection, PARTIAL_MESSAGE_TIMER
             )
@@ -297,7 +297,7 @@ class StreamLoop(OpenConnections):
         connection.has_received_message = True
         head = scan_headers(message)
         call = head.call_id_hash
-        if head.branch_start and head.method_kind != ACK_KIND:
+        if head.branch_start and head.method_kind != ACK_METHOD_INITIAL:
             if not is_response(message):
                 self.inbound_requests.track_request(connection, head, message, self.now)
             elif connection.last_request_at > 0:
@@ -307,11 +307,11 @@ class StreamLoop(OpenConnections):
             call, connection.listener, connection.source, self.wall_ns, message
         )
 
-    def _on_framing_error(self, connection: StreamConnection, fault: BadMessage) -> None:
+    def _on_framing_error(self, connection: StreamConnection, framing_error: BadMessage) -> None:
         """Send an error response for a framing error if possible, and close the connection."""
         rest = bytes(connection.framer.partial or b"")
         answer = (
-            build_parse_error_response(rest, fault, connection.source)
+            build_parse_error_response(rest, framing_error, connection.source)
             if b"\r\n\r\n" in rest
             else None
         )
@@ -320,7 +320,7 @@ class StreamLoop(OpenConnections):
         if connection.frames is None or connection.frames.close_code != NORMAL_CLOSURE:
             self.counters.add(ids.STREAMS_UNREADABLE, 1)
         self.write(connection, self._take_output(connection))
-        self.close(connection, fault.reason)
+        self.close(connection, framing_error.reason)
 
     # -- output --------------------------------------------------------------------------------
 
@@ -359,7 +359,7 @@ class StreamLoop(OpenConnections):
         retransmitting the matching inbound request to the worker.
         """
         head = scan_branch_and_method(data, self.inbound_requests.cancel_count > 0)
-        if head.branch_start == 0 or head.method_kind == ACK_KIND:
+        if head.branch_start == 0 or head.method_kind == ACK_METHOD_INITIAL:
             return
         if is_response(data):
             self.inbound_requests.on_response(connection, head, data)
@@ -374,10 +374,10 @@ class StreamLoop(OpenConnections):
         A provisional response starts the ringing state and a final one ends it. It is tracked
         because such a connection may be silent for minutes and must not be closed as idle.
         """
-        if data[STATUS_AT] == PROVISIONAL:
+        if data[STATUS_CODE_OFFSET] == PROVISIONAL_FIRST_DIGIT:
             until = self.now + self.admission.limits.ringing_idle_timeout_s
             connection.track_ringing_call(data[head.branch_start : head.branch_end], until)
-        elif connection.ringing and head.method_kind != CANCEL_KIND:
+        elif connection.ringing and head.method_kind != CANCEL_METHOD_INITIAL:
             connection.ringing.pop(data[head.branch_start : head.branch_end], None)
 
     def _queue_message(self, connection: StreamConnection, message: bytes) -> None:
@@ -458,7 +458,7 @@ class StreamLoop(OpenConnections):
         """
         if connection.state != CLOSED:
             wanted = 0 if connection.is_half_closed else select.EPOLLIN
-            self.poller.modify(connection.fd, wanted | (OUT if connection.unsent else 0))
+            self.poller.modify(connection.fd, wanted | (EPOLL_WRITABLE if connection.unsent else 0))
 
     # -- closing -------------------------------------------------------------------------------
 
@@ -488,8 +488,8 @@ class StreamLoop(OpenConnections):
             return
         if matter == PARTIAL_MESSAGE_TIMER:
             if (
-                connection.partial_since
-                and now - connection.partial_since >= PARTIAL_MESSAGE_TIMEOUT_S
+                connection.partial_message_since
+                and now - connection.partial_message_since >= PARTIAL_MESSAGE_TIMEOUT_S
             ):
                 self.close(connection, "timeout on incomplete message")
             return

@@ -11,7 +11,7 @@ from workers.streams.connection cimport StreamConnection, ConnectionCallbacks
 from workers.streams.worker_dispatch cimport WorkerDispatcher
 from workers.streams.socket_calls cimport transmit
 
-cdef int V4
+cdef int IPV4_FAMILY
 cdef double GIVE_UP_AFTER_S
 
 

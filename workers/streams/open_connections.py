@@ -52,11 +52,11 @@ HANDSHAKE_STALL_S: Final = 0.05
 IDLE_CHECK_TIMER: Final = 0  # connection timer IDs
 PARTIAL_MESSAGE_TIMER: Final = 1
 HANDSHAKE_TIMER: Final = 2
-V4: Final = int(socket.AF_INET)
+IPV4_FAMILY: Final = int(socket.AF_INET)
 FAILURE_LOG_INTERVAL_S: Final = 300.0  # minimum interval between log lines about the same failure
 MAX_TRACKED_FAILURES: Final = 1_000
-READING: Final = select.EPOLLIN
-WRITING: Final = select.EPOLLIN | select.EPOLLOUT
+EPOLL_READ_MASK: Final = select.EPOLLIN
+EPOLL_READ_WRITE_MASK: Final = select.EPOLLIN | select.EPOLLOUT
 
 
 class OpenConnections(ConnectionCallbacks):
@@ -137,17 +137,17 @@ class OpenConnections(ConnectionCallbacks):
             self.slots[slot] = connection
         self.connections[connection.fd] = connection
         self.by_address.setdefault(sockaddr_with_transport(peer, listener.transport), connection)
-        self.poller.register(connection.fd, WRITING if is_ours else READING)
+        self.poller.register(connection.fd, EPOLL_READ_WRITE_MASK if is_ours else EPOLL_READ_MASK)
         self.timers.start(self.now, IDLE_CHECK_INTERVAL_S, connection, IDLE_CHECK_TIMER)
         self.counters.add(ids.STREAMS_OPENED, 1)
         self.counters.set(ids.STREAMS_OPEN, self.admission.open_count)
         return connection
 
-    def begin_handshake(self, connection: StreamConnection, longest: float) -> None:
-        """Count a connection as handshaking and give it `longest` seconds to finish."""
+    def begin_handshake(self, connection: StreamConnection, timeout_s: float) -> None:
+        """Count a connection as handshaking and give it `timeout_s` seconds to finish."""
         self.handshaking[connection] = None
         self.admission.handshakes += 1
-        self.timers.start(self.now, longest, connection, HANDSHAKE_TIMER)
+        self.timers.start(self.now, timeout_s, connection, HANDSHAKE_TIMER)
 
     def end_handshake(self, connection: StreamConnection) -> None:
         """Stop counting a connection as handshaking, whether it succeeded or not."""
@@ -262,18 +262,18 @@ class OpenConnections(ConnectionCallbacks):
             self.begin_handshake(connection, CONNECT_TIMEOUT_S)
         return connection
 
-    def log_connect_failure(self, to: Address, why: str) -> None:
+    def log_connect_failure(self, to: Address, reason: str) -> None:
         """Log a connection failure unless it was logged recently.
 
         A gateway that is down is retried every second, which would flood the log.
         """
         before, told_at = self.failures.get(to.sockaddr, ("", 0.0))
-        if why == before and self.now - told_at < FAILURE_LOG_INTERVAL_S:
+        if reason == before and self.now - told_at < FAILURE_LOG_INTERVAL_S:
             return
         if len(self.failures) >= MAX_TRACKED_FAILURES:
             self.failures.clear()
-        self.failures[to.sockaddr] = why, self.now
-        self.log.warning("connection failed", to=to.hostport, reason=why)
+        self.failures[to.sockaddr] = reason, self.now
+        self.log.warning("connection failed", to=to.hostport, reason=reason)
 
     def awaits_response(self, connection: StreamConnection, now: float) -> bool:
         """Return True if a request sent on this connection may still get a response."""
@@ -335,5 +335,5 @@ class OpenConnections(ConnectionCallbacks):
 def _flow_id_from_sockaddr(sockaddr: bytes) -> int:
     """Return the flow ID appended to a sockaddr (see `Address`), or 0 if there is none."""
     p = sockaddr
-    at = 17 if p[0] == V4 else 29
+    at = 17 if p[0] == IPV4_FAMILY else 29
     return word_at(p, at) if len(sockaddr) >= at + 8 else 0

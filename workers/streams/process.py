@@ -11,7 +11,7 @@ from proxy.constants import TRANSPORT_SPECS
 from proxy.errors import SipherdError
 from proxy.limits import counters
 from proxy.limits.source import TrustedNetworks
-from proxy.shm.flows import NO_PROCESS
+from proxy.shm.flows import PROCESS_STOPPED
 from proxy.streams.admission import ConnectionAdmission, StreamLimits
 from proxy.streams.retransmission import GIVE_UP_AFTER_S
 from workers.runtime.child import ChildProcessContext, Commit
@@ -151,7 +151,7 @@ class StreamsProcess:
                 looked_at = loop.now
                 self.reload_certificates()
             if others:
-                self.flows.set_process_state(NO_PROCESS)
+                self.flows.set_process_state(PROCESS_STOPPED)
                 return 0
             events = loop.wait_for_events(HEARTBEAT_INTERVAL_S)
 

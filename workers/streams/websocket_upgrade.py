@@ -10,12 +10,12 @@ from typing import Final
 import h11
 
 MAX_REQUEST_BYTES: Final = 16_384
-GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
-VERSION: Final = b"13"
+WEBSOCKET_GUID: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
+WEBSOCKET_VERSION: Final = b"13"
 SIP_SUBPROTOCOL: Final = b"sip"
 # An IPv4 or IPv6 address with an optional port: "[2001:db8::1]:443", "192.0.2.1:443".
 HOST_PATTERN: Final = re.compile(rb"\[([^]]*)\](?::\d+)?|([^:]*)(?::\d+)?|(.*)")
-V4_IN_V6: Final = re.compile(rb"::ffff:(?=\d+\.)")
+IPV4_MAPPED_PREFIX: Final = re.compile(rb"::ffff:(?=\d+\.)")
 
 
 class WebSocketUpgrade:
@@ -47,7 +47,7 @@ class WebSocketUpgrade:
         key = headers.get(b"sec-websocket-key", b"")
         if b"websocket" not in _header_values(event, b"upgrade") or not key:
             return self.reject(426)
-        if headers.get(b"sec-websocket-version") != VERSION:
+        if headers.get(b"sec-websocket-version") != WEBSOCKET_VERSION:
             return self.reject(426)  # the 426 lists our version (§4.4)
         if SIP_SUBPROTOCOL not in _header_values(event, b"sec-websocket-protocol"):
             return self.reject(400)
@@ -56,7 +56,7 @@ class WebSocketUpgrade:
         self.forwarded_for = list(
             map(_parse_forwarded_host, _header_values(event, b"x-forwarded-for"))
         )
-        accept = b64encode(sha1(key + GUID, usedforsecurity=False).digest())
+        accept = b64encode(sha1(key + WEBSOCKET_GUID, usedforsecurity=False).digest())
         self.response = self._format_response(
             101,
             [
@@ -73,13 +73,13 @@ class WebSocketUpgrade:
         """Prepare an HTTP error response with this status, and return False."""
         headers = [(b"Content-Length", b"0"), (b"Connection", b"close")]
         if status == 426:
-            headers += [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", VERSION)]
+            headers += [(b"Upgrade", b"websocket"), (b"Sec-WebSocket-Version", WEBSOCKET_VERSION)]
         self.response = self._format_response(status, headers)
         return False
 
     def _format_response(self, status: int, headers: list[tuple[bytes, bytes]]) -> bytes:
         lines = b"".join(name + b": " + value + b"\r\n" for name, value in headers)
-        return b"HTTP/1.1 %d %b\r\n%b\r\n" % (status, PHRASES[status], lines)
+        return b"HTTP/1.1 %d %b\r\n%b\r\n" % (status, HTTP_REASON_PHRASES[status], lines)
 
 
 def _header_values(request: h11.Request, name: bytes) -> list[bytes]:
@@ -92,10 +92,10 @@ def _parse_forwarded_host(forwarded: bytes) -> bytes:
     """Return the host of an X-Forwarded-For value, without port or brackets."""
     matched = HOST_PATTERN.fullmatch(forwarded)
     host = b"" if matched is None else matched[matched.lastindex or 0]
-    return V4_IN_V6.sub(b"", host)
+    return IPV4_MAPPED_PREFIX.sub(b"", host)
 
 
-PHRASES: Final = {
+HTTP_REASON_PHRASES: Final = {
     101: b"Switching Protocols",
     400: b"Bad Request",
     403: b"Forbidden",

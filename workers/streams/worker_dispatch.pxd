@@ -9,8 +9,8 @@ from proxy.sip.address cimport Address
 from proxy.sip.scanner cimport datagram_call_id_hash
 from workers.system.wakeups cimport wake_inbox_owners
 
-cdef int INTERNAL_LISTENER, HANDED_OFF, INBOX_FULL, FULL, WAKE
-cdef bytes RESPONSE_PREFIX, UNSENT
+cdef int INTERNAL_LISTENER, HANDED_OFF, INBOX_FULL, FULL, QUEUED_NEEDS_WAKEUP
+cdef bytes RESPONSE_PREFIX, UNSENT_REQUEST_MARKER
 
 
 @cython.final
@@ -27,7 +27,8 @@ cdef class WorkerDispatcher:
                   bytes data)
     cpdef report_unsent_request(self, bytes data)
     @cython.locals(place=int, inbox=Inbox, outcome=int)
-    cdef _put(self, uint32_t call, int listener, bytes sockaddr, long long received_ns, bytes data)
+    cdef _push_to_worker_inbox(self, uint32_t call_id_hash, int listener, bytes sockaddr,
+        long long received_ns, bytes data)
     @cython.locals(place=int, kept=DrainingCalls)
-    cdef int _owner(self, uint32_t call) except -1
+    cdef int _find_owning_worker(self, uint32_t call_id_hash) except -1
     cpdef wake_workers(self)

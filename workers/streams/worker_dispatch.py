@@ -7,7 +7,7 @@ from typing import Final
 from proxy.constants import INTERNAL_LISTENER
 from proxy.limits.counters import HANDED_OFF, INBOX_FULL
 from proxy.shm.draining_calls import DrainingCalls
-from proxy.shm.inbox import FULL, WAKE, Inbox
+from proxy.shm.inbox import FULL, QUEUED_NEEDS_WAKEUP, Inbox
 from proxy.sip.address import Address
 from proxy.sip.scanner import datagram_call_id_hash
 from workers.runtime.child import ChildProcessContext
@@ -15,7 +15,7 @@ from workers.runtime.internal_messages import InternalMessage, get_draining_call
 from workers.system.wakeups import wake_inbox_owners
 
 RESPONSE_PREFIX: Final = b"SIP/2.0 "
-UNSENT: Final = bytes([InternalMessage.UNSENT])
+UNSENT_REQUEST_MARKER: Final = bytes([InternalMessage.UNSENT])
 
 
 class WorkerDispatcher:
@@ -48,30 +48,32 @@ class WorkerDispatcher:
         self, call: int, listener: int, source: Address, received_ns: int, data: bytes
     ) -> None:
         """Push a message to the worker that owns its call; `call` is the Call-ID hash."""
-        self._put(call, listener, source.sockaddr, received_ns, data)
+        self._push_to_worker_inbox(call, listener, source.sockaddr, received_ns, data)
 
     def report_unsent_request(self, data: bytes) -> None:
         """Tell the owning worker that its request could not be sent. Responses are just dropped."""
         if not data.startswith(RESPONSE_PREFIX):
-            self._put(datagram_call_id_hash(data), INTERNAL_LISTENER, b"", 0, UNSENT + data)
+            self._push_to_worker_inbox(
+                datagram_call_id_hash(data), INTERNAL_LISTENER, b"", 0, UNSENT_REQUEST_MARKER + data
+            )
 
-    def _put(
-        self, call: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
+    def _push_to_worker_inbox(
+        self, call_id_hash: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> None:
-        place = self._owner(call)
+        place = self._find_owning_worker(call_id_hash)
         inbox = self.inboxes[place] or get_worker_inbox(self.child, place)
         outcome = inbox.push(listener, sockaddr, received_ns, data)
         if outcome == FULL:
             outcome = inbox.push_with_long_timeout(listener, sockaddr, received_ns, data)
         self.counters.add(INBOX_FULL if outcome == FULL else HANDED_OFF, 1)
-        if outcome == WAKE:
+        if outcome == QUEUED_NEEDS_WAKEUP:
             self.inboxes_to_wake[place] = inbox
 
-    def _owner(self, call: int) -> int:
+    def _find_owning_worker(self, call_id_hash: int) -> int:
         for place, kept in self.draining:
-            if kept.contains_call(call):
+            if kept.contains_call(call_id_hash):
                 return place
-        return self.shards.owning_worker(call)
+        return self.shards.owning_worker(call_id_hash)
 
     def wake_workers(self) -> None:
         """Wake the workers that were asleep when a message was pushed to their inbox."""

@@ -33,10 +33,11 @@ if TYPE_CHECKING:
 
 MAX_WORKERS: Final = 64  # per generation, the maximum of [workers] udp
 MAX_DRAINING_GENERATIONS: Final = 8  # draining generations; each may take minutes to finish
-SWITCH_S: Final = 1.0  # time for old workers to publish their calls before the switch is forced
-CLOSE_S: Final = 2.0  # time for all processes to stop sending to a closing generation
-AFTER_RINGING_S: Final = 60.0  # added to Timer C: time an answered or cancelled call still needs
-SWITCH_POLL_S: Final = 0.002
+# time for old workers to publish their calls before the switch is forced
+HANDOVER_TIMEOUT_S: Final = 1.0
+CLOSING_TIMEOUT_S: Final = 2.0  # time for all processes to stop sending to a closing generation
+DRAIN_MARGIN_S: Final = 60.0  # added to Timer C: time an answered or cancelled call still needs
+HANDOVER_POLL_S: Final = 0.002
 DRAIN_POLL_S: Final = 0.1
 
 
@@ -56,16 +57,16 @@ class WorkerGenerations:
         spawn: Callable[[ChildSlot], None],
     ) -> None:
         self._resources = resources
-        self._places = resources.tables.places
+        self._worker_table = resources.tables.places
         self._log = resources.log
         self._system = system
         self._slots = children.slots
         self._spawn = spawn
         *self.leaving, self.serving = children.generations
         self.incoming: WorkerGeneration | None = None
-        self.last_number = max(each.number for each in children.generations)
+        self.last_generation_number = max(each.number for each in children.generations)
         self.target_count = len(self.serving.slots)
-        self._waits_for_switch = False
+        self._is_handover_held = False
         self.failure = ""  # why the last incoming generation was abandoned
 
     # -- queries -----------------------------------------------------------------------------------
@@ -82,16 +83,22 @@ class WorkerGenerations:
         That requires that no other is starting, that not too many old ones are still draining, and
         that enough worker slots are free.
         """
-        room = (
+        has_free_slots = (
             MAX_WORKER_SLOTS - sum(len(each.slots) for each in self.all_generations) >= MAX_WORKERS
         )
-        return self.incoming is None and room and len(self.leaving) < MAX_DRAINING_GENERATIONS
+        return (
+            self.incoming is None
+            and has_free_slots
+            and len(self.leaving) < MAX_DRAINING_GENERATIONS
+        )
 
     @property
     def is_new_generation_ready(self) -> bool:
         """True if every worker of the incoming generation is ready to take over."""
         slots = self.incoming.slots if self.incoming is not None else []
-        return bool(slots) and all(slot.pid and self._places.phase(slot.index) for slot in slots)
+        return bool(slots) and all(
+            slot.pid and self._worker_table.phase(slot.index) for slot in slots
+        )
 
     def is_slot_in_new_generation(self, slot: ChildSlot) -> bool:
         """Return True if a child process is one of the new workers that are starting up."""
@@ -100,10 +107,10 @@ class WorkerGenerations:
     @property
     def is_drained(self) -> bool:
         """True if all workers have seen the shutdown command and have nothing in progress."""
-        places = self._places
+        worker_table = self._worker_table
         return all(
-            places.phase(slot.index) is WorkerPhase.EMPTY
-            and places.acknowledged_version(slot.index) >= self.serving.version
+            worker_table.phase(slot.index) is WorkerPhase.EMPTY
+            and worker_table.acknowledged_version(slot.index) >= self.serving.version
             for each in self.all_generations
             for slot in each.running_slots
         )
@@ -111,66 +118,71 @@ class WorkerGenerations:
     def next_deadline(self, now: float) -> float:
         """Return the latest time at which `tick` must be called again."""
         if self.incoming is not None:
-            return now + SWITCH_POLL_S
+            return now + HANDOVER_POLL_S
         return now + DRAIN_POLL_S if self.leaving else FOREVER
 
     # -- starting a generation ---------------------------------------------------------------------
 
     def start_generation(
-        self, why: str, count: int, endpoints: tuple[Endpoint, ...], hold: bool = False
+        self,
+        reason: str,
+        worker_count: int,
+        endpoints: tuple[Endpoint, ...],
+        hold_handover: bool = False,
     ) -> None:
         """Start a new generation of worker processes to replace the serving ones.
 
-        They take over as soon as all are ready or, with `hold`, only when `start_handover()` is
-        called. Raise `SipherdError`, with nothing changed, if their sockets or files cannot be
-        opened.
+        They take over as soon as all are ready or, with `hold_handover`, only when
+        `start_handover()` is called. Raise `SipherdError`, with nothing changed, if their sockets
+        or files cannot be opened.
         """
-        number, now = self.last_number + 1, self._system.now()
-        places = self._free_worker_indexes(count)
+        number, now = self.last_generation_number + 1, self._system.now()
+        worker_indexes = self._free_worker_indexes(worker_count)
         try:
-            self._resources.allocate_for_workers(endpoints, places)
+            self._resources.allocate_for_workers(endpoints, worker_indexes)
         except SipherdError:
-            self._resources.close_unused_sockets(self._endpoints())
+            self._resources.close_unused_sockets(self._endpoints_in_use())
             raise
         spec = self.serving.slots[0].spec
         slots = [
-            create_worker_slot(spec, place, number, index) for index, place in enumerate(places)
+            create_worker_slot(spec, place, number, index)
+            for index, place in enumerate(worker_indexes)
         ]
-        coming = WorkerGeneration(
+        incoming = WorkerGeneration(
             number, endpoints, slots, WorkerGenerationState.PREPARING, now + BOOT_DEADLINE_S
         )
         for slot in slots:
             slot.respawn_at = now  # retried if the fork below fails
-            self._places.init_slot(slot.index, number, WorkerCommand.PREPARE)
+            self._worker_table.init_slot(slot.index, number, WorkerCommand.PREPARE)
         self._slots += slots
-        self.incoming, self.last_number, self.failure, self._waits_for_switch = (
-            coming,
+        self.incoming, self.last_generation_number, self.failure, self._is_handover_held = (
+            incoming,
             number,
             "",
-            hold,
+            hold_handover,
         )
         self.target_count = len(slots)  # later requests change the count from here
-        self._log.notice("workers starting", generation=number, workers=len(slots), why=why)
+        self._log.notice("workers starting", generation=number, workers=len(slots), why=reason)
         for slot in slots:
             self._spawn(slot)
 
     def _free_worker_indexes(self, count: int) -> list[int]:
         taken = {slot.index for each in self.all_generations for slot in each.slots}
-        return [place for place in range(MAX_WORKER_SLOTS) if place not in taken][:count]
+        return [index for index in range(MAX_WORKER_SLOTS) if index not in taken][:count]
 
-    def _endpoints(self) -> set[Endpoint]:
+    def _endpoints_in_use(self) -> set[Endpoint]:
         return {endpoint for each in self.all_generations for endpoint in each.endpoints}
 
     def abandon_new_generation(self, reason: str) -> None:
         """Give up the new generation of workers that is starting; the serving workers continue."""
-        coming = self.incoming
-        assert coming is not None
-        self.leaving.append(coming)
+        incoming = self.incoming
+        assert incoming is not None
+        self.leaving.append(incoming)
         self.incoming, self.failure, self.target_count = None, reason, len(self.serving.slots)
-        coming.endpoints = ()
-        self._log.error("new workers aborted", generation=coming.number, reason=reason)
-        self._stop_generation(coming, self._system.now())
-        self._resources.close_unused_sockets(self._endpoints())
+        incoming.endpoints = ()
+        self._log.error("new workers aborted", generation=incoming.number, reason=reason)
+        self._stop_generation(incoming, self._system.now())
+        self._resources.close_unused_sockets(self._endpoints_in_use())
 
     # -- the hand-over -----------------------------------------------------------------------------
 
@@ -179,40 +191,46 @@ class WorkerGenerations:
 
         Do nothing if the hand-over has already started.
         """
-        old, coming = self.serving, self.incoming
-        if coming is None or coming.step is not WorkerGenerationState.PREPARING:
+        old, incoming = self.serving, self.incoming
+        if incoming is None or incoming.step is not WorkerGenerationState.PREPARING:
             return
-        kept = set(coming.endpoints)
+        new_endpoints = set(incoming.endpoints)
         for slot in old.slots:
-            left = [number for number, one in enumerate(old.endpoints) if one not in kept]
+            dropped_listeners = [
+                number for number, one in enumerate(old.endpoints) if one not in new_endpoints
+            ]
             slot.leaving, slot.respawn_at = True, None
-            self._places.set_retained_listeners(slot.index, sum(1 << number for number in left))
-            self._places.set_command(slot.index, WorkerCommand.DRAIN)
+            self._worker_table.set_retained_listeners(
+                slot.index, sum(1 << number for number in dropped_listeners)
+            )
+            self._worker_table.set_command(slot.index, WorkerCommand.DRAIN)
         for each in self.leaving:
-            again = [number for number, one in enumerate(each.endpoints) if one in kept]
+            reused_listeners = [
+                number for number, one in enumerate(each.endpoints) if one in new_endpoints
+            ]
             for slot in each.slots:
-                listeners = self._places.retained_listeners(slot.index)
-                for number in again:
+                listeners = self._worker_table.retained_listeners(slot.index)
+                for number in reused_listeners:
                     listeners &= ~(1 << number)
-                self._places.set_retained_listeners(slot.index, listeners)
-        for slot in coming.slots:
+                self._worker_table.set_retained_listeners(slot.index, listeners)
+        for slot in incoming.slots:
             slot.ever_up = True  # no way back now: a worker that exits is restarted
-        coming.version = self.publish_worker_commands()
-        coming.step = WorkerGenerationState.TAKING_OVER
-        coming.deadline = self._system.now() + SWITCH_S
+        incoming.version = self.publish_worker_commands()
+        incoming.step = WorkerGenerationState.TAKING_OVER
+        incoming.deadline = self._system.now() + HANDOVER_TIMEOUT_S
 
-    def _complete_handover(self, now: float, order: WorkerCommand = WorkerCommand.SERVE) -> None:
+    def _complete_handover(self, now: float, command: WorkerCommand = WorkerCommand.SERVE) -> None:
         """Finish the hand-over: the new workers read the sockets and the old ones drain."""
         old, new = self.serving, self.incoming
         assert new is not None
         self._resources.bind_sockets(len(new.slots))
         self._resources.tables.shards.distribute_shards([slot.index for slot in new.slots])
         for slot in new.slots:
-            self._places.set_command(slot.index, order)
+            self._worker_table.set_command(slot.index, command)
         self.publish_worker_commands()
         self._resources.store_sockets_in_systemd()
         ringing_s = self._resources.config.limits.timer_c_seconds
-        deadline = now + ringing_s + AFTER_RINGING_S
+        deadline = now + ringing_s + DRAIN_MARGIN_S
         self.leaving.append(old)
         old.step, old.deadline = WorkerGenerationState.DRAINING, deadline
         new.step, new.deadline = WorkerGenerationState.SERVING, FOREVER
@@ -227,9 +245,9 @@ class WorkerGenerations:
         New workers take over once they are ready, and old ones are stopped once they have no calls
         left.
         """
-        coming = self.incoming
-        if coming is not None:
-            self._advance_incoming(coming, now)
+        incoming = self.incoming
+        if incoming is not None:
+            self._advance_incoming(incoming, now)
         elif not self.can_start_generation:
             self.leaving[0].deadline = min(self.leaving[0].deadline, now)
         for each in list(self.leaving):
@@ -247,73 +265,78 @@ class WorkerGenerations:
             )
         except SipherdError as error:
             self.target_count = len(self.serving.slots)
-            self._log.error("new workers aborted", generation=self.last_number + 1, reason=error)
-
-    def adjust_target_worker_count(self, more: int) -> None:
-        """Change the requested worker count by `more`, within 1 and `MAX_WORKERS`."""
-        self.target_count = max(1, min(self.target_count + more, MAX_WORKERS))
-
-    def _advance_incoming(self, coming: WorkerGeneration, now: float) -> None:
-        if coming.step is WorkerGenerationState.TAKING_OVER:
-            if self._is_seen(coming.version) or now >= coming.deadline:
-                self._complete_handover(now)
-        elif self.is_new_generation_ready and not self._waits_for_switch:
-            self.start_handover()
-        elif now >= coming.deadline and not self.is_new_generation_ready:
-            self.abandon_new_generation(f"not ready within {BOOT_DEADLINE_S:.0f} s")
-
-    def _advance_draining(self, going: WorkerGeneration, now: float) -> None:
-        if not going.running_slots:
-            self._remove_generation(going)
-        elif going.step is WorkerGenerationState.DRAINING:
-            phases = {self._places.phase(slot.index) for slot in going.running_slots}
-            if phases == {WorkerPhase.EMPTY} or now >= going.deadline:
-                self._close(going, now)
-        elif going.step is WorkerGenerationState.CLOSING:
-            if self._is_seen(going.version) or now >= going.deadline:
-                self._stop_generation(going, now)
-        # abandoned, but the exit command was not sent
-        elif going.step is not WorkerGenerationState.LEAVING:
-            self._stop_generation(going, now)
-        elif now >= going.deadline:
-            for slot in going.running_slots:
-                self._system.kill(slot.pid, signal.SIGKILL)
-            going.deadline = FOREVER
-
-    def _close(self, going: WorkerGeneration, now: float) -> None:
-        live = sum(self._places.active_calls(slot.index) for slot in going.running_slots)
-        for slot in going.running_slots:
-            self._places.set_command(slot.index, WorkerCommand.CLOSE)
-        going.version = self.publish_worker_commands()
-        going.step, going.deadline = WorkerGenerationState.CLOSING, now + CLOSE_S
-        if live:
-            self._log.warning(
-                "workers stop with calls in progress", generation=going.number, calls=live
+            self._log.error(
+                "new workers aborted", generation=self.last_generation_number + 1, reason=error
             )
 
-    def _stop_generation(self, going: WorkerGeneration, now: float) -> None:
-        for slot in going.slots:
+    def adjust_target_worker_count(self, delta: int) -> None:
+        """Change the requested worker count by `delta`, within 1 and `MAX_WORKERS`."""
+        self.target_count = max(1, min(self.target_count + delta, MAX_WORKERS))
+
+    def _advance_incoming(self, generation: WorkerGeneration, now: float) -> None:
+        if generation.step is WorkerGenerationState.TAKING_OVER:
+            if self._is_version_acknowledged(generation.version) or now >= generation.deadline:
+                self._complete_handover(now)
+        elif self.is_new_generation_ready and not self._is_handover_held:
+            self.start_handover()
+        elif now >= generation.deadline and not self.is_new_generation_ready:
+            self.abandon_new_generation(f"not ready within {BOOT_DEADLINE_S:.0f} s")
+
+    def _advance_draining(self, generation: WorkerGeneration, now: float) -> None:
+        if not generation.running_slots:
+            self._remove_generation(generation)
+        elif generation.step is WorkerGenerationState.DRAINING:
+            phases = {self._worker_table.phase(slot.index) for slot in generation.running_slots}
+            if phases == {WorkerPhase.EMPTY} or now >= generation.deadline:
+                self._begin_closing_generation(generation, now)
+        elif generation.step is WorkerGenerationState.CLOSING:
+            if self._is_version_acknowledged(generation.version) or now >= generation.deadline:
+                self._stop_generation(generation, now)
+        # abandoned, but the exit command was not sent
+        elif generation.step is not WorkerGenerationState.LEAVING:
+            self._stop_generation(generation, now)
+        elif now >= generation.deadline:
+            for slot in generation.running_slots:
+                self._system.kill(slot.pid, signal.SIGKILL)
+            generation.deadline = FOREVER
+
+    def _begin_closing_generation(self, generation: WorkerGeneration, now: float) -> None:
+        live = sum(self._worker_table.active_calls(slot.index) for slot in generation.running_slots)
+        for slot in generation.running_slots:
+            self._worker_table.set_command(slot.index, WorkerCommand.CLOSE)
+        generation.version = self.publish_worker_commands()
+        generation.step, generation.deadline = (
+            WorkerGenerationState.CLOSING,
+            now + CLOSING_TIMEOUT_S,
+        )
+        if live:
+            self._log.warning(
+                "workers stop with calls in progress", generation=generation.number, calls=live
+            )
+
+    def _stop_generation(self, generation: WorkerGeneration, now: float) -> None:
+        for slot in generation.slots:
             slot.leaving, slot.respawn_at = True, None
-            self._places.set_command(slot.index, WorkerCommand.LEAVE)
+            self._worker_table.set_command(slot.index, WorkerCommand.LEAVE)
         self.publish_worker_commands()
-        going.step, going.deadline = (
+        generation.step, generation.deadline = (
             WorkerGenerationState.LEAVING,
-            now + going.slots[0].spec.shutdown_grace_s,
+            now + generation.slots[0].spec.shutdown_grace_s,
         )
 
-    def _remove_generation(self, gone: WorkerGeneration) -> None:
+    def _remove_generation(self, generation: WorkerGeneration) -> None:
         """Remove a generation whose workers have all exited; safe to repeat after a failure."""
-        gone.endpoints = ()
-        for slot in gone.slots:
+        generation.endpoints = ()
+        for slot in generation.slots:
             if slot in self._slots:
                 self._slots.remove(slot)
             fd, slot.stop_fd = slot.stop_fd, -1
             if fd >= 0:
                 os.close(fd)
         self.publish_worker_commands()
-        self._resources.close_unused_sockets(self._endpoints())
-        self.leaving.remove(gone)
-        self._log.notice("old workers exited", generation=gone.number)
+        self._resources.close_unused_sockets(self._endpoints_in_use())
+        self.leaving.remove(generation)
+        self._log.notice("old workers exited", generation=generation.number)
 
     # -- shutdown ----------------------------------------------------------------------------------
 
@@ -323,51 +346,58 @@ class WorkerGenerations:
             self._complete_handover(now, WorkerCommand.REFUSE)
         elif self.incoming is not None:
             self.abandon_new_generation("the server is stopping")
-        self._places.set_stopping()
+        self._worker_table.set_stopping()
         for slot in self.serving.slots:
-            self._places.set_command(slot.index, WorkerCommand.REFUSE)
+            self._worker_table.set_command(slot.index, WorkerCommand.REFUSE)
         self.serving.version = self.publish_worker_commands()
 
     def stop_all_workers(self) -> None:
         """Tell all workers to exit because the server is stopping."""
         for each in self.all_generations:
             for slot in each.slots:
-                self._places.set_command(slot.index, WorkerCommand.LEAVE)
+                self._worker_table.set_command(slot.index, WorkerCommand.LEAVE)
         self.publish_worker_commands()
 
     def publish_worker_commands(self) -> int:
-        """Make the workers act on their commands, such as serve or exit, in the worker table.
+        """Wake the workers so that they execute the commands (serve, drain, exit) set for them.
 
-        Workers that have exited are marked as gone, and the others are woken. Return the table's
-        new version number, which each worker acknowledges.
+        The commands are in the shared worker table, where workers that have exited are now marked
+        as gone. Return the table's new version number, which each worker acknowledges.
         """
         for each in self.all_generations:
             for slot in each.slots:
                 if slot.leaving and not slot.pid:
-                    self._places.set_command(slot.index, WorkerCommand.GONE)
-        version = self._places.announce_change()
+                    self._worker_table.set_command(slot.index, WorkerCommand.GONE)
+        version = self._worker_table.announce_change()
         for each in self.all_generations:
             for slot in each.running_slots:
                 wake_child(slot)
         return version
 
-    def _is_seen(self, version: int) -> bool:
-        """Return True if all serving and draining workers have seen this worker table version."""
+    def _is_version_acknowledged(self, version: int) -> bool:
+        """Return True if all serving and draining workers have read the supervisor's commands.
+
+        `version` is the version of the shared worker table that contains those commands.
+        """
         return all(
-            self._places.acknowledged_version(slot.index) >= version
+            self._worker_table.acknowledged_version(slot.index) >= version
             for each in (*self.leaving, self.serving)
             if each.step is not WorkerGenerationState.LEAVING
             for slot in each.running_slots
         )
 
 
-def create_worker_slot(spec: ChildSpec, place: int, generation: int, number: int) -> ChildSlot:
+def create_worker_slot(
+    spec: ChildSpec, worker_index: int, generation: int, position: int
+) -> ChildSlot:
     """Create the supervisor's record (`ChildSlot`) for a new worker process.
 
-    `place` is the worker's index in the shared worker table, and `number` is its position within
-    its generation.
+    `worker_index` is its index in the shared worker table, and `position` is its number within its
+    generation.
     """
-    return ChildSlot(spec, place, FIRST_WORKER_ROW + place, generation=generation, number=number)
+    return ChildSlot(
+        spec, worker_index, FIRST_WORKER_ROW + worker_index, generation=generation, number=position
+    )
 
 
 def wake_child(slot: ChildSlot) -> None:
@@ -385,10 +415,10 @@ def create_initial_slots(specs: list[ChildSpec], endpoints: tuple[Endpoint, ...]
         (spec, index) for spec in specs if not spec.reads_sockets for index in range(spec.count)
     ]
     workers = [
-        create_worker_slot(spec, place, 1, place)
+        create_worker_slot(spec, worker_index, 1, worker_index)
         for spec in specs
         if spec.reads_sockets
-        for place in range(spec.count)
+        for worker_index in range(spec.count)
     ]
     slots = [ChildSlot(spec, index, row) for row, (spec, index) in enumerate(others, 1)]
     first = WorkerGeneration(1, endpoints, workers, WorkerGenerationState.SERVING)

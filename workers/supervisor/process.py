@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 
 ABORT_GRACE_S: Final = 1.0  # time for a hung process to write its traceback
 HEARTBEAT_CHECK_S: Final = 0.5
-FLUSH_S: Final = 0.05
+LOG_FLUSH_INTERVAL_S: Final = 0.05
 FORK_RETRY_S: Final = 0.1
 ERROR_PAUSE_S: Final = 0.05  # delay after a failed loop iteration
 # failed iterations before the pending signals and exits are dropped
@@ -67,14 +67,20 @@ class ReloadUpgradeScheduler:
         slots: list[ChildSlot],
     ) -> None:
         self._generations = generations
-        self._trial = ValidationProcess(system)
-        self._reload = ReloadProcedure(resources, generations, slots, self._trial).run_steps
+        self._validation_process = ValidationProcess(system)
+        self._reload = ReloadProcedure(
+            resources, generations, slots, self._validation_process
+        ).run_steps
         self._upgrade = LiveUpgradeProcedure(
-            resources, generations, slots, self._trial, lambda: self._reload in self._queue
+            resources,
+            generations,
+            slots,
+            self._validation_process,
+            lambda: self._reload in self._queue,
         )
         self._queue: list[Callable[[], Steps[None]]] = []
-        self._steps: Steps[None] | None = None  # None: must be started or restarted
-        self._until: WaitUntil
+        self._running_procedure: Steps[None] | None = None  # None: must be started or restarted
+        self._wait_condition: WaitUntil
         self._deadline: float
 
     def queue_reload(self) -> None:
@@ -85,50 +91,52 @@ class ReloadUpgradeScheduler:
         """Queue a live upgrade to the currently installed program version."""
         self._enqueue(self._upgrade.dry_run_and_exec)
 
-    def _enqueue(self, change: Callable[[], Steps[None]]) -> None:
-        if change not in self._queue:
-            self._queue.append(change)
+    def _enqueue(self, procedure: Callable[[], Steps[None]]) -> None:
+        if procedure not in self._queue:
+            self._queue.append(procedure)
 
     def kill_validation_process(self) -> None:
         """Kill any running validation process because the server is stopping."""
-        self._trial.kill()
+        self._validation_process.kill()
 
     def on_process_exit(self, exit: ProcessExit) -> None:
         """Handle the exit of a child process, which may be the validation process."""
-        self._trial.on_process_exit(exit)
+        self._validation_process.on_process_exit(exit)
 
     def next_deadline(self, now: float) -> float:
         """Return the latest time at which `tick` must be called again."""
-        if self._steps is None:
+        if self._running_procedure is None:
             return now
-        return min(self._generations.next_deadline(now), self._deadline, now + self._until.poll_s)
+        return min(
+            self._generations.next_deadline(now), self._deadline, now + self._wait_condition.poll_s
+        )
 
     def tick(self, now: float) -> None:
         """Advance the worker generations and the running reload or upgrade."""
         self._generations.tick(now)
-        if self._steps is None:
+        if self._running_procedure is None:
             self._resume(None, now)
-        while (came := self._until.condition()) or now >= self._deadline:
-            self._resume(came, now)
+        while (condition_met := self._wait_condition.condition()) or now >= self._deadline:
+            self._resume(condition_met, now)
 
-    def _resume(self, came: bool | None, now: float) -> None:
+    def _resume(self, condition_met: bool | None, now: float) -> None:
         """Run the current reload or upgrade until it next has to wait for something.
 
-        `came` tells it whether the condition it waited for was met (True) or timed out (False).
-        None starts the procedure. An exception aborts the reload or upgrade.
+        `condition_met` is True if the awaited condition holds, False on timeout, and None to start
+        the procedure. An exception aborts the reload or upgrade.
         """
-        steps, self._steps = self._steps or self._run_queue(), None
-        self._until = next(steps) if came is None else steps.send(came)
-        self._deadline = now + self._until.timeout_s
-        self._steps = steps
+        steps, self._running_procedure = self._running_procedure or self._run_queue(), None
+        self._wait_condition = next(steps) if condition_met is None else steps.send(condition_met)
+        self._deadline = now + self._wait_condition.timeout_s
+        self._running_procedure = steps
 
     def _run_queue(self) -> Steps[None]:
         yield from self._upgrade.finish_in_new_version()
         while True:
-            yield WaitUntil(self._may_begin)
+            yield WaitUntil(self._can_start_next_procedure)
             yield from self._queue.pop(0)()
 
-    def _may_begin(self) -> bool:
+    def _can_start_next_procedure(self) -> bool:
         if not self._queue:
             self._generations.apply_target_worker_count()
         return bool(self._queue) and self._generations.can_start_generation
@@ -171,7 +179,7 @@ class Supervisor:
         self.slots = children.slots
         # inherited from the previous version in an upgrade
         runs = any(slot.pid for slot in self.slots)
-        self.life = (
+        self.lifecycle = (
             SupervisorState(SupervisorStage.RUNNING, announced_stage=SupervisorStage.RUNNING)
             if runs
             else SupervisorState()
@@ -179,24 +187,24 @@ class Supervisor:
         self._system = system
         self.generations = WorkerGenerations(resources, system, children, self._spawn)
         self.changes = ReloadUpgradeScheduler(resources, system, self.generations, self.slots)
-        self._watched_at = self._fed_at = system.now()
+        self._heartbeats_checked_at = self._watchdog_pinged_at = system.now()
         # Events read from the kernel are not delivered again, so they stay queued until handled.
-        self._signals: deque[int] = deque()
-        self._exits: deque[ProcessExit] = deque()
-        self._arrived: set[int] = set()
+        self._pending_signals: deque[int] = deque()
+        self._pending_exits: deque[ProcessExit] = deque()
+        self._ready_pids: set[int] = set()
         self._failed_iterations = 0  # consecutive failed iterations
 
     def run(self) -> int:
         """Run until stopped and return the exit status."""
-        if self.life.stage is SupervisorStage.STARTING:
+        if self.lifecycle.stage is SupervisorStage.STARTING:
             self._spawn_all()
-        while not self.life.is_finished:
+        while not self.lifecycle.is_finished:
             try:
                 self._run_iteration()
                 self._failed_iterations = 0
             except Exception as error:  # noqa: BLE001 - nothing would restart the supervisor
                 self._on_iteration_error(error)
-        return self.life.exit_status
+        return self.lifecycle.exit_status
 
     def _spawn_all(self) -> None:
         """Fork all child processes at startup.
@@ -212,21 +220,21 @@ class Supervisor:
             self._spawn(slot)
 
     def _run_iteration(self) -> None:
-        self._system.wait(self._timeout(), self._signals)
-        while self._signals:
-            self._on_signal(self._signals[0])
-            self._signals.popleft()
+        self._system.wait(self._seconds_to_next_deadline(), self._pending_signals)
+        while self._pending_signals:
+            self._on_signal(self._pending_signals[0])
+            self._pending_signals.popleft()
         now = self._system.now()
         # first, so a child that exits right after start-up counts as started
         self._mark_ready_children(now)
-        self._system.reap_children(self._exits)
-        while self._exits:
-            self._on_exit(self._exits[0], now)
-            self._exits.popleft()
+        self._system.reap_children(self._pending_exits)
+        while self._pending_exits:
+            self._on_exit(self._pending_exits[0], now)
+            self._pending_exits.popleft()
         self._check_heartbeats(now)
-        self._respawn(now)
+        self._respawn_due_children(now)
         self._advance_stage(now)
-        if self.life.stage is SupervisorStage.RUNNING:
+        if self.lifecycle.stage is SupervisorStage.RUNNING:
             self.changes.tick(now)
         self.resources.log_output.sink.flush()
 
@@ -238,8 +246,8 @@ class Supervisor:
         """
         self._failed_iterations += 1
         if self._failed_iterations > MAX_FAILED_ITERATIONS:
-            self._signals.clear()
-            self._exits.clear()
+            self._pending_signals.clear()
+            self._pending_exits.clear()
         with contextlib.suppress(Exception):
             trace = "".join(traceback.format_tb(error.__traceback__))
             self.log.error(
@@ -248,71 +256,73 @@ class Supervisor:
 
     # Waiting
 
-    def _timeout(self) -> float:
+    def _seconds_to_next_deadline(self) -> float:
         if self._failed_iterations:
             return ERROR_PAUSE_S
         now = self._system.now()
-        due = [self._watched_at + HEARTBEAT_CHECK_S]
+        due = [self._heartbeats_checked_at + HEARTBEAT_CHECK_S]
         due += [slot.respawn_at for slot in self.slots if slot.respawn_at is not None]
-        if self.life.stage_deadline is not None:
-            due.append(self.life.stage_deadline)
-        if self.life.stage is SupervisorStage.DRAINING:
+        if self.lifecycle.stage_deadline is not None:
+            due.append(self.lifecycle.stage_deadline)
+        if self.lifecycle.stage is SupervisorStage.DRAINING:
             due.append(now + DRAIN_POLL_S)
-        if self.life.stage is SupervisorStage.RUNNING:
+        if self.lifecycle.stage is SupervisorStage.RUNNING:
             due.append(self.changes.next_deadline(now))
         if self.resources.log_output.sink.has_backlog:
-            due.append(now + FLUSH_S)
+            due.append(now + LOG_FLUSH_INTERVAL_S)
         return max(0.0, min(due) - now)
 
     # Signals
 
-    def _on_signal(self, number: int) -> None:
-        if number in signals.STOP:
-            self._on_stop(number)
-        elif number in signals.QUIT:
-            self.log.notice("stopping immediately", signal=signal.Signals(number).name)
+    def _on_signal(self, signal_number: int) -> None:
+        if signal_number in signals.STOP:
+            self._on_stop_signal(signal_number)
+        elif signal_number in signals.QUIT:
+            self.log.notice("stopping immediately", signal=signal.Signals(signal_number).name)
             self._enter_stopping(0.0)
-        elif number in signals.RELOAD:
+        elif signal_number in signals.RELOAD:
             self.changes.queue_reload()
-        elif number in signals.UPGRADE:
+        elif signal_number in signals.UPGRADE:
             self.changes.queue_upgrade()
-        elif number in signals.REOPEN:
+        elif signal_number in signals.REOPEN_LOG:
             self._reopen_log()
-        elif number in signals.MORE_WORKERS | signals.FEWER_WORKERS:
-            self.generations.adjust_target_worker_count(1 if number in signals.MORE_WORKERS else -1)
+        elif signal_number in signals.MORE_WORKERS | signals.FEWER_WORKERS:
+            self.generations.adjust_target_worker_count(
+                1 if signal_number in signals.MORE_WORKERS else -1
+            )
 
-    def _on_stop(self, number: int) -> None:
-        name = signal.Signals(number).name
-        if self.life.stage in SHUTDOWN_STAGES:
+    def _on_stop_signal(self, signal_number: int) -> None:
+        name = signal.Signals(signal_number).name
+        if self.lifecycle.stage in SHUTDOWN_STAGES:
             self.log.notice("stopping immediately on second signal", signal=name)
             self._enter_stopping(0.0)
             return
         config = self.resources.config
         # If the addresses have failed over to another node, no response can arrive here.
         drain_s = config.workers.drain_seconds if has_listening_address(config.listen.udp) else 0.0
-        self.log.notice("stopping", signal=name, drain_s=drain_s, grace_s=self._grace_s)
-        self.life.stage_deadline = self._system.now() + drain_s
-        self.life.stage = SupervisorStage.DRAINING
+        self.log.notice("stopping", signal=name, drain_s=drain_s, grace_s=self._shutdown_grace_s)
+        self.lifecycle.stage_deadline = self._system.now() + drain_s
+        self.lifecycle.stage = SupervisorStage.DRAINING
 
     @property
-    def _grace_s(self) -> float:
+    def _shutdown_grace_s(self) -> float:
         return max(slot.spec.shutdown_grace_s for slot in self.slots)
 
     def _enter_stopping(self, grace_s: float) -> None:
-        self.life.stage_deadline = self._system.now() + grace_s
-        self.life.stage = SupervisorStage.STOPPING
+        self.lifecycle.stage_deadline = self._system.now() + grace_s
+        self.lifecycle.stage = SupervisorStage.STOPPING
 
     def _announce_stage(self, now: float) -> None:
         """Tell the children and systemd that the server is now running, draining or stopping.
 
         Each stage is announced once. If that fails, the next loop iteration tries again.
         """
-        stage = self.life.stage
-        if stage in {SupervisorStage.STARTING, self.life.announced_stage}:
+        stage = self.lifecycle.stage
+        if stage in {SupervisorStage.STARTING, self.lifecycle.announced_stage}:
             return
         if stage is SupervisorStage.RUNNING:
             self.resources.store_sockets_in_systemd()
-            self.log.notice("running", **self._summary())
+            self.log.notice("running", **self._startup_log_fields())
             self.resources.service_manager.notify_ready("running")
         else:
             self.resources.service_manager.notify_stopping()
@@ -321,7 +331,7 @@ class Supervisor:
                 self.generations.reject_new_requests(now)
             else:
                 self._stop_children()
-        self.life.announced_stage = stage
+        self.lifecycle.announced_stage = stage
 
     def _stop_children(self) -> None:
         self.generations.stop_all_workers()
@@ -343,11 +353,11 @@ class Supervisor:
         self.changes.on_process_exit(exit)
         if slot is None:  # an inherited process that is not one of the supervised children
             return
-        if slot.ends_by is not None and self.life.stage not in SHUTDOWN_STAGES:
+        if slot.exit_deadline is not None and self.lifecycle.stage not in SHUTDOWN_STAGES:
             self._restart_after_upgrade(slot, exit)
             return
-        stopping = self.life.stage is SupervisorStage.STOPPING or slot.leaving
-        stopping |= self.life.stage is SupervisorStage.DRAINING and exit.code == ExitCode.OK
+        stopping = self.lifecycle.stage is SupervisorStage.STOPPING or slot.leaving
+        stopping |= self.lifecycle.stage is SupervisorStage.DRAINING and exit.code == ExitCode.OK
         decision = decide_restart(exit, slot, stopping, now)
         self.resources.tables.slots.release_row(slot.row)
         # it may have died just before waking the reader of its messages
@@ -358,7 +368,7 @@ class Supervisor:
             slot.respawn_at = now  # remains in effect if the code below fails
         slot.pid = 0
         if isinstance(decision, RestartChild):
-            self._replace(slot, decision.delay_s, now)
+            self._restart_child(slot, decision.delay_s, now)
             self.log.warning(
                 "process replaced" if slot.pid else "process ended",
                 what=slot.process_title,
@@ -370,19 +380,19 @@ class Supervisor:
             self.generations.abandon_new_generation(decision.reason)
         elif isinstance(decision, StopServer):
             self.log.error("giving up", reason=decision.reason)
-            self.life.exit_status = 1
+            self.lifecycle.exit_status = 1
             self._enter_stopping(slot.spec.shutdown_grace_s)
         elif isinstance(decision, ExpectedExit):
             slot.respawn_at = None
-            self.life.is_clean_shutdown &= (
-                exit.signal is None or self.life.stage not in SHUTDOWN_STAGES
+            self.lifecycle.is_clean_shutdown &= (
+                exit.signal is None or self.lifecycle.stage not in SHUTDOWN_STAGES
             )
             self._clear_gauges(slot)
             if slot.leaving:
                 self.generations.publish_worker_commands()
 
     def _restart_after_upgrade(self, slot: ChildSlot, exit: ProcessExit) -> None:
-        slot.pid, slot.ends_by = 0, None
+        slot.pid, slot.exit_deadline = 0, None
         slot.heartbeat_at = slot.respawn_at = self._system.now()
         self.resources.tables.slots.release_row(slot.row)
         self._clear_gauges(slot)
@@ -394,7 +404,7 @@ class Supervisor:
         for gauge in counters.GAUGES:
             row.set(gauge, 0)
 
-    def _replace(self, slot: ChildSlot, after_s: float, now: float) -> None:
+    def _restart_child(self, slot: ChildSlot, after_s: float, now: float) -> None:
         self._clear_gauges(slot)
         self.resources.tables.slots.counters(0).add(counters.RESTARTS)
         if after_s:
@@ -402,8 +412,8 @@ class Supervisor:
         else:
             self._spawn(slot)
 
-    def _respawn(self, now: float) -> None:
-        if self.life.stage is SupervisorStage.STOPPING:
+    def _respawn_due_children(self, now: float) -> None:
+        if self.lifecycle.stage is SupervisorStage.STOPPING:
             return
         for slot in self.slots:
             if slot.respawn_at is not None and slot.respawn_at <= now:
@@ -412,7 +422,7 @@ class Supervisor:
     def _spawn(self, slot: ChildSlot) -> None:
         now = self._system.now()
         slot.respawn_at = now + FORK_RETRY_S  # remains in effect if the code below fails
-        slot.up_at = slot.aborted_at = slot.ends_by = None
+        slot.up_at = slot.aborted_at = slot.exit_deadline = None
         try:
             if slot.generation:
                 self.resources.tables.places.reset_phase(slot.index)
@@ -443,19 +453,21 @@ class Supervisor:
     # Heartbeat monitoring
 
     def _mark_ready_children(self, now: float) -> None:
-        self.resources.read_ready_pids(self._arrived)
+        self.resources.read_ready_pids(self._ready_pids)
         for slot in self.slots:
-            if slot.pid in self._arrived:
+            if slot.pid in self._ready_pids:
                 slot.up_at = slot.heartbeat_at = now
                 slot.ever_up = True
                 self.log.debug(
                     "process is up", what=slot.process_title, after_s=now - slot.started_at
                 )
-        self._arrived.clear()
-        if self.life.stage is SupervisorStage.STARTING and all(slot.up_at for slot in self.slots):
-            self.life.stage = SupervisorStage.RUNNING
+        self._ready_pids.clear()
+        if self.lifecycle.stage is SupervisorStage.STARTING and all(
+            slot.up_at for slot in self.slots
+        ):
+            self.lifecycle.stage = SupervisorStage.RUNNING
 
-    def _summary(self) -> dict[str, object]:
+    def _startup_log_fields(self) -> dict[str, object]:
         listens = self.resources.config.listen.by_transport.items()
         return {
             **{name: ",".join(map(str, endpoints)) for name, endpoints in listens if endpoints},
@@ -468,10 +480,10 @@ class Supervisor:
 
     def _check_heartbeats(self, now: float) -> None:
         """Check the children's heartbeats for hung or slow processes."""
-        asleep_s = now - self._watched_at
+        asleep_s = now - self._heartbeats_checked_at
         if asleep_s < HEARTBEAT_CHECK_S:
             return
-        self._watched_at = now
+        self._heartbeats_checked_at = now
         self.resources.tables.slots.record_heartbeat(0, int(now * 1_000))
         hang_s = self.resources.config.workers.hang_seconds
         # the machine was suspended, so missed heartbeats do not count
@@ -482,64 +494,66 @@ class Supervisor:
             beat = self.resources.tables.slots.read_row(slot.row).last_heartbeat_at
             if suspended or beat != slot.heartbeat:
                 slot.heartbeat, slot.heartbeat_at = beat, now
-                slot.found_slow = False
-            self._check_child(slot, now, hang_s if slot.up_at is not None else BOOT_DEADLINE_S)
+                slot.is_reported_slow = False
+            self._kill_child_if_hung(
+                slot, now, hang_s if slot.up_at is not None else BOOT_DEADLINE_S
+            )
         self._feed_watchdog(now)
 
     def _feed_watchdog(self, now: float) -> None:
         """Ping the systemd watchdog if every child has sent a heartbeat since the last ping."""
-        if now - self._fed_at < self.resources.service_manager.watchdog_s:
+        if now - self._watchdog_pinged_at < self.resources.service_manager.watchdog_s:
             return
-        if all(slot.heartbeat_at > self._fed_at or not slot.pid for slot in self.slots):
-            self._fed_at = now
+        if all(slot.heartbeat_at > self._watchdog_pinged_at or not slot.pid for slot in self.slots):
+            self._watchdog_pinged_at = now
             self.resources.service_manager.notify_watchdog()
 
-    def _check_child(self, slot: ChildSlot, now: float, patience_s: float) -> None:
-        if slot.ends_by is not None and now >= slot.ends_by:
+    def _kill_child_if_hung(self, slot: ChildSlot, now: float, hang_timeout_s: float) -> None:
+        if slot.exit_deadline is not None and now >= slot.exit_deadline:
             self._system.kill(slot.pid, signal.SIGKILL)
         elif slot.aborted_at is not None:
             if now - slot.aborted_at >= ABORT_GRACE_S:
                 self._system.kill(slot.pid, signal.SIGKILL)
-        elif now - slot.heartbeat_at > patience_s:
+        elif now - slot.heartbeat_at > hang_timeout_s:
             slot.aborted_at = now
             self.log.error(
                 "process hangs", what=slot.process_title, silent_s=now - slot.heartbeat_at
             )
             self.resources.tables.slots.counters(0).add(counters.HANGS)
             self._system.kill(slot.pid, signal.SIGABRT)
-        elif slot.spec.reads_sockets and slot.up_at is not None and not slot.found_slow:
+        elif slot.spec.reads_sockets and slot.up_at is not None and not slot.is_reported_slow:
             self._trace_if_slow(slot, now - slot.heartbeat_at)
 
     def _trace_if_slow(self, slot: ChildSlot, silent_s: float) -> None:
         """Make a slow worker log its stack trace; the cause is usually the policy."""
         if silent_s > self.resources.config.workers.slow_seconds:
-            slot.found_slow = True
+            slot.is_reported_slow = True
             self.log.warning("process is slow", what=slot.process_title, silent_s=silent_s)
             self.resources.tables.slots.counters(0).add(counters.SLOW_TURNS)
-            self._system.kill(slot.pid, signals.TRACE)
+            self._system.kill(slot.pid, signals.DUMP_STACK)
 
     # Shutdown
 
     def _advance_stage(self, now: float) -> None:
         self._announce_stage(now)
-        if self.life.stage is SupervisorStage.DRAINING and (
-            self.generations.is_drained or now >= (self.life.stage_deadline or now)
+        if self.lifecycle.stage is SupervisorStage.DRAINING and (
+            self.generations.is_drained or now >= (self.lifecycle.stage_deadline or now)
         ):
-            self._enter_stopping(self._grace_s)
+            self._enter_stopping(self._shutdown_grace_s)
             self._announce_stage(now)
-        if self.life.stage is not SupervisorStage.STOPPING:
+        if self.lifecycle.stage is not SupervisorStage.STOPPING:
             return
         living = [slot for slot in self.slots if slot.pid]
         if not living:
-            self._finish()
-        elif self.life.stage_deadline is not None and now >= self.life.stage_deadline:
+            self._finish_shutdown()
+        elif self.lifecycle.stage_deadline is not None and now >= self.lifecycle.stage_deadline:
             for slot in living:
                 self._system.kill(slot.pid, signal.SIGKILL)
-            self.life.stage_deadline = None  # the kernel does the rest
+            self.lifecycle.stage_deadline = None  # the kernel does the rest
 
-    def _finish(self) -> None:
-        self.life.stage, self.life.is_finished = SupervisorStage.STOPPED, True
+    def _finish_shutdown(self) -> None:
+        self.lifecycle.stage, self.lifecycle.is_finished = SupervisorStage.STOPPED, True
         self.resources.log_output.forward_child_lines()
         self.resources.tables.slots.release_row(0)
-        self.resources.tables.close(clean=self.life.is_clean_shutdown)
-        self.log.notice("stopped", clean=self.life.is_clean_shutdown)
+        self.resources.tables.close(clean=self.lifecycle.is_clean_shutdown)
+        self.log.notice("stopped", clean=self.lifecycle.is_clean_shutdown)

@@ -29,7 +29,7 @@ from workers.settings.reloadable import (
 from workers.supervisor.slots import ChildSlot
 from workers.supervisor.steps import Steps, WaitUntil
 from workers.supervisor.system import SYSTEM_ERRORS, describe_error
-from workers.supervisor.validation import MAX_OUTPUT_BYTES, NO_MEMORY, ValidationProcess
+from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, ValidationProcess
 from workers.system import memory, priority
 
 if TYPE_CHECKING:
@@ -65,41 +65,41 @@ class ReloadProcedure:
         The files are validated, the new configuration is offered to all processes, and it is then
         committed or rejected.
         """
-        page = self.resources.tables.reloads
-        outcome = ReloadOutcome.read(page)
-        outcome._replace(begun=outcome.begun + 1).write(page)
+        outcome_buffer = self.resources.tables.reloads
+        outcome = ReloadOutcome.read(outcome_buffer)
+        outcome._replace(begun=outcome.begun + 1).write(outcome_buffer)
         try:
             self.resources.service_manager.notify_reloading()
             revision = yield from self._validate()
-            renews = self._start_workers_if_needed(revision.config)
-            yield from self._offer(renews)
+            replaces_workers = self._start_workers_if_needed(revision.config)
+            yield from self._ask_processes_to_prepare(replaces_workers)
         except ConfigError as error:
             yield WaitUntil(partial(self._reject, error.errors))
         except (SipherdError, *SYSTEM_ERRORS) as error:
             yield WaitUntil(partial(self._reject, [describe_error(error)]))
         else:
-            yield WaitUntil(partial(self._commit, revision, renews))
+            yield WaitUntil(partial(self._commit, revision, replaces_workers))
 
     def _validate(self) -> Steps[ConfigRevision]:
         """Validate the configuration files in a separate process and return the new revision."""
-        held = self.resources
+        resources = self.resources
         work = partial(
             validate_config_files,
-            held.revision_board,
-            held.config,
-            held.policy_bytecode,
-            held.child_nice_value,
+            resources.revision_board,
+            resources.config,
+            resources.policy_bytecode,
+            resources.child_nice_value,
         )
         exit, lines = yield from self.validation_process.run(
             work, VALIDATION_TIMEOUT_S, IDLE_PRIORITY_S
         )
-        if exit.code == NO_MEMORY:
+        if exit.code == EXIT_OUT_OF_MEMORY:
             raise SipherdError("not enough memory to validate the configuration")
         if exit.code == ExitCode.CONFIG_ERROR:
             raise ConfigError(lines or [f"validation failed: {exit}"])
         if exit.code != ExitCode.OK:
             raise SipherdError(f"validation failed: {exit}")
-        return held.revision_board.load_revision()
+        return resources.revision_board.load_revision()
 
     def _start_workers_if_needed(self, config: Config) -> bool:
         """Start new workers if their count or UDP listeners change; return True if so."""
@@ -108,10 +108,10 @@ class ReloadProcedure:
         if (config.listen.udp, count) == (serving.endpoints, len(serving.slots)):
             self.generations.target_count = count
             return False
-        self.generations.start_generation("reload", count, config.listen.udp, hold=True)
+        self.generations.start_generation("reload", count, config.listen.udp, hold_handover=True)
         return True
 
-    def _offer(self, renews: bool) -> Steps[None]:
+    def _ask_processes_to_prepare(self, replaces_workers: bool) -> Steps[None]:
         """Ask all processes to prepare for the new configuration, and wait for their results.
 
         Raise SipherdError if one of them cannot apply it or does not respond in time.
@@ -119,141 +119,154 @@ class ReloadProcedure:
         self.resources.revision_board.offer_revision()
         self.resources.wake_all_children()
         yield WaitUntil(
-            lambda: bool(self._rejection_reason(renews)) or not self._pending_processes(renews),
+            lambda: (
+                bool(self._rejection_reason(replaces_workers))
+                or not self._pending_processes(replaces_workers)
+            ),
             PREPARE_TIMEOUT_S,
             POLL_INTERVAL_S,
         )
-        if reason := self._rejection_reason(renews):
+        if reason := self._rejection_reason(replaces_workers):
             raise SipherdError(reason)
-        if late := self._pending_processes(renews):
+        if late := self._pending_processes(replaces_workers):
             raise SipherdError(f"{late} did not respond within {PREPARE_TIMEOUT_S:.0f} s")
 
-    def _rejection_reason(self, renews: bool) -> str:
+    def _rejection_reason(self, replaces_workers: bool) -> str:
         """Return why a process could not apply the new configuration, or "" if none failed."""
-        if renews and self.generations.incoming is None:
+        if replaces_workers and self.generations.incoming is None:
             return f"new workers: {self.generations.failure}"
-        refused = self._processes_voting(False)
+        refused = self._process_names_with_vote(False)
         return f"{refused} cannot apply the configuration: see its log message" if refused else ""
 
-    def _pending_processes(self, renews: bool) -> str:
+    def _pending_processes(self, replaces_workers: bool) -> str:
         """Return the names of the processes that have not yet prepared for the new configuration.
 
         The result is "" if all of them have.
         """
-        waits = renews and not self.generations.is_new_generation_ready
-        return self._processes_voting(None) or ("the new workers" if waits else "")
+        waits = replaces_workers and not self.generations.is_new_generation_ready
+        return self._process_names_with_vote(None) or ("the new workers" if waits else "")
 
-    def _processes_voting(self, answer: bool | None) -> str:
+    def _process_names_with_vote(self, vote: bool | None) -> str:
         """Return the names of the processes that gave a certain response to the new configuration.
 
-        `answer` is True for those that can apply it, False for those that cannot, and None for
+        `vote` is True for those that can apply it, False for those that cannot, and None for
         those that have not responded. Processes that still run an older program version do not take
         part and are left out.
         """
-        held = self.resources
+        resources = self.resources
         return ", ".join(
             slot.process_title
             for slot in self.slots
             if slot.pid
-            and slot.image == held.program_history.program_count
-            and held.revision_board.get_vote(slot.row) is answer
+            and slot.image == resources.program_history.program_count
+            and resources.revision_board.get_vote(slot.row) is vote
         )
 
-    def _commit(self, revision: ConfigRevision, renews: bool) -> bool:
-        held = self.resources
+    def _commit(self, revision: ConfigRevision, replaces_workers: bool) -> bool:
+        resources = self.resources
         old, changes_policy = (
-            held.config,
-            not is_same_policy_bytecode(held.policy_bytecode, revision.policy_bytecode),
+            resources.config,
+            not is_same_policy_bytecode(resources.policy_bytecode, revision.policy_bytecode),
         )
-        held.apply_revision(revision)
-        held.revision_board.commit_or_withdraw(holds=True)
-        held.wake_all_children()
-        if renews:
+        resources.apply_revision(revision)
+        resources.revision_board.commit_or_withdraw(should_commit=True)
+        resources.wake_all_children()
+        if replaces_workers:
             self.generations.start_handover()
-        held.service_manager.notify_ready(
-            f"running, edition {held.revision_board.committed_revision_number}"
+        resources.service_manager.notify_ready(
+            f"running, edition {resources.revision_board.committed_revision_number}"
         )
         changed = [f"{section}.{name}" for section, name in changed_settings(old, revision.config)]
-        if untold := changed[MAX_REPORTED_CHANGES:]:
-            changed[MAX_REPORTED_CHANGES:] = [f"{len(untold)} more"]
-        told = ",".join([*changed, *(["policy"] if changes_policy else [])]) or "nothing"
-        held.log.notice(
-            "reloaded", edition=held.revision_board.committed_revision_number, changed=told
+        if omitted := changed[MAX_REPORTED_CHANGES:]:
+            changed[MAX_REPORTED_CHANGES:] = [f"{len(omitted)} more"]
+        summary = ",".join([*changed, *(["policy"] if changes_policy else [])]) or "nothing"
+        resources.log.notice(
+            "reloaded", edition=resources.revision_board.committed_revision_number, changed=summary
         )
-        self._publish_outcome(changed=told)
+        self._publish_outcome(changed=summary)
         for slot in self.slots:
             if (
                 changed
                 and slot.pid
                 and not slot.leaving
-                and slot.image != held.program_history.program_count
+                and slot.image != resources.program_history.program_count
             ):
-                held.log.warning("older process keeps its settings", what=slot.process_title)
+                resources.log.warning("older process keeps its settings", what=slot.process_title)
         # counted last, so the log already has the details
-        held.tables.slots.counters(0).add(counters.RELOADS)
+        resources.tables.slots.counters(0).add(counters.RELOADS)
         return True
 
     def _reject(self, reasons: list[str]) -> bool:
-        held = self.resources
-        held.revision_board.commit_or_withdraw(holds=False)
+        resources = self.resources
+        resources.revision_board.commit_or_withdraw(should_commit=False)
         if self.generations.incoming is not None:
             self.generations.abandon_new_generation("the reload was rejected")
-        held.service_manager.notify_ready("running, last reload rejected")
+        resources.service_manager.notify_ready("running, last reload rejected")
         for reason in reasons[:MAX_REPORTED_ERRORS]:
-            held.log.error(
+            resources.log.error(
                 "reload refused",
                 reason=reason,
-                edition=held.revision_board.committed_revision_number,
+                edition=resources.revision_board.committed_revision_number,
             )
         self._publish_outcome(
-            refused=tuple(each[:MAX_ERROR_LENGTH] for each in reasons[:MAX_REPORTED_ERRORS])
+            rejection_reasons=tuple(
+                each[:MAX_ERROR_LENGTH] for each in reasons[:MAX_REPORTED_ERRORS]
+            )
         )
-        held.tables.slots.counters(0).add(counters.RELOADS_REFUSED)
+        resources.tables.slots.counters(0).add(counters.RELOADS_REFUSED)
         return True
 
-    def _publish_outcome(self, changed: str = "", refused: tuple[str, ...] = ()) -> None:
+    def _publish_outcome(self, changed: str = "", rejection_reasons: tuple[str, ...] = ()) -> None:
         """Write the result of the reload to shared memory, where `sipherd reload` reads it."""
-        held = self.resources
-        begun = ReloadOutcome.read(held.tables.reloads).begun
+        resources = self.resources
+        begun = ReloadOutcome.read(resources.tables.reloads).begun
         outcome = ReloadOutcome(
-            begun, begun, held.revision_board.committed_revision_number, changed, refused
+            begun,
+            begun,
+            resources.revision_board.committed_revision_number,
+            changed,
+            rejection_reasons,
         )
-        outcome.write(held.tables.reloads)
+        outcome.write(resources.tables.reloads)
 
 
-def target_worker_count(config: Config, present: int) -> int:
+def target_worker_count(config: Config, current_count: int) -> int:
     """Return the configured worker count, or the current one if `[workers] udp` is not set."""
-    return config.workers.udp if "udp" in config.workers.model_fields_set else present
+    return config.workers.udp if "udp" in config.workers.model_fields_set else current_count
 
 
-def is_same_policy_bytecode(one: bytes, other: bytes) -> bool:
+def is_same_policy_bytecode(first: bytes, second: bytes) -> bool:
     """Return True if two compiled policies are equal; their marshalled bytes may differ."""
-    return bool(marshal.loads(one) == marshal.loads(other))
+    return bool(marshal.loads(first) == marshal.loads(second))
 
 
-def load_config_revision(running: Config, serving: bytes) -> ConfigRevision:
+def load_config_revision(running_config: Config, running_bytecode: bytes) -> ConfigRevision:
     """Load and validate the configuration and the policy; raise `ConfigError` with all errors."""
-    config = load_config(running.path)
-    if wrong := restart_required_errors(restart_only_settings(running), config):
-        raise ConfigError([f"{config.path}: {sentence}." for sentence in wrong])
+    config = load_config(running_config.path)
+    if errors := restart_required_errors(restart_only_settings(running_config), config):
+        raise ConfigError([f"{config.path}: {sentence}." for sentence in errors])
     file = config.routing.script
     code = compile_script(file)
     script = run_script(code, file)
     from workers.settings.script_lint import lint_script  # only needed in the validation process
 
-    slips = lint_script(code, script, file, config)
+    lint_errors = lint_script(code, script, file, config)
     # an unchanged policy may keep its existing lint errors
-    if slips and marshal.loads(code) == marshal.loads(serving):
-        known = lint_script(code, script, file, running)
-        slips = [each for each in slips if each not in known]
-    if slips:
-        raise ConfigError(slips)
+    if lint_errors and marshal.loads(code) == marshal.loads(running_bytecode):
+        known = lint_script(code, script, file, running_config)
+        lint_errors = [each for each in lint_errors if each not in known]
+    if lint_errors:
+        raise ConfigError(lint_errors)
     script.run_self_test()
     return ConfigRevision(config, code)
 
 
 def validate_config_files(
-    board: ConfigRevisionBoard, running: Config, serving: bytes, nice: int, report_fd: int
+    revision_board: ConfigRevisionBoard,
+    running_config: Config,
+    running_bytecode: bytes,
+    nice: int,
+    report_fd: int,
 ) -> int:
     """Validate the configuration and the policy; this is the body of the validation process.
 
@@ -263,16 +276,16 @@ def validate_config_files(
     try:
         priority.use_idle_scheduling(nice)
         signal.alarm(int(VALIDATION_TIMEOUT_S))
-        memory.set_memory_limit(running.workers.memory_mb)
-        board.store_revision(load_config_revision(running, serving))
+        memory.set_memory_limit(running_config.workers.memory_mb)
+        revision_board.store_revision(load_config_revision(running_config, running_bytecode))
     except ConfigError as error:
-        found = error.errors
+        errors = error.errors
     except MemoryError:
         raise
     except BaseException as error:  # noqa: BLE001 - a script may raise anything, or sys.exit()
-        found = [f"{running.path}: {error!r} during validation."]
+        errors = [f"{running_config.path}: {error!r} during validation."]
     else:
         return ExitCode.OK
-    text = "\n".join(" ".join(mistake.split("\n")) for mistake in found[:MAX_REPORTED_ERRORS])
+    text = "\n".join(" ".join(message.split("\n")) for message in errors[:MAX_REPORTED_ERRORS])
     os.write(report_fd, text.encode(errors="replace")[:MAX_OUTPUT_BYTES])
     return ExitCode.CONFIG_ERROR

@@ -51,11 +51,11 @@ from workers.tables.runtime_dir import (
 from workers.tables.shared_files import SharedTables, open_shared_tables
 from workers.tables.streams import STREAMS_ROLE, StreamTables
 
-SUPERVISOR: Final = "supervisor"
-LOOKUPS_BYTES: Final = 1 << 20  # mailbox size for HTTP queries
+SUPERVISOR_TITLE: Final = "supervisor"
+LOOKUPS_MAILBOX_BYTES: Final = 1 << 20  # mailbox size for HTTP queries
 # mailbox size for the clusterer: operator commands and table rows
 CLUSTERER_MAILBOX_BYTES: Final = 1 << 18
-_PID: Final = struct.Struct("=i")
+_PID_STRUCT: Final = struct.Struct("=i")
 
 
 @dataclass(slots=True)
@@ -80,7 +80,7 @@ class LogOutput:
 
     def create_supervisor_log(self) -> Log:
         """Create the supervisor's logger, which writes directly to the sink."""
-        return Log(LogStyle(SUPERVISOR, 0, self.is_json), self.log_levels, self.sink.write)
+        return Log(LogStyle(SUPERVISOR_TITLE, 0, self.is_json), self.log_levels, self.sink.write)
 
     def create_child_log(self, slot: ChildSlot, count_dropped: Callable[[], object]) -> Log:
         """Create a child's logger, which writes to the pipe and counts dropped lines."""
@@ -126,26 +126,28 @@ class SupervisorResources:
     program_history: ProgramHistory = field(default_factory=ProgramHistory)
     # wakes all processes of this program version
     wakeup_fd: int = field(default_factory=lambda: _eventfd())
-    _arrivals: bytearray = field(default_factory=lambda: bytearray(signals.SAFE_READ_BYTES))
-    _unread: int = 0  # unprocessed bytes in `_arrivals`
+    _ready_pids_buffer: bytearray = field(
+        default_factory=lambda: bytearray(signals.SAFE_READ_BYTES)
+    )
+    _ready_pids_unread_bytes: int = 0  # unprocessed bytes in `_ready_pids_buffer`
 
     @classmethod
     def open(
         cls,
         config: Config,
         log_output: LogOutput,
-        manager: SystemdNotifier,
-        kept: dict[str, list[int]],
+        systemd: SystemdNotifier,
+        systemd_fds: dict[str, list[int]],
     ) -> SupervisorResources:
         """Lock the runtime directory, bind the sockets and open the shared files."""
         log = log_output.create_supervisor_log()
         script = compile_script(config.routing.script)
         prepare_runtime_dir(config.node.runtime_dir)
         lock_fd = lock_runtime_dir(config.node.runtime_dir)
-        groups = _open_groups(config, log, kept)
+        groups = _open_socket_groups(config, log, systemd_fds)
         attach_call_id_steering(groups.values(), config.workers.udp, log)
         tables = open_shared_tables(config, log)
-        tables.slots.claim_row(0, os.getpid(), SUPERVISOR, int(time.time()), VERSION, FOLDER)
+        tables.slots.claim_row(0, os.getpid(), SUPERVISOR_TITLE, int(time.time()), VERSION, FOLDER)
         return cls(
             config=config,
             log_output=log_output,
@@ -153,7 +155,9 @@ class SupervisorResources:
             lock_fd=lock_fd,
             socket_groups=groups,
             inbox_eventfds=[_eventfd() for _ in range(MAX_WORKER_SLOTS)],
-            lookups_mailbox=Mailbox.open(LOOKUPS_BYTES) if config.needs_lookup_process else None,
+            lookups_mailbox=Mailbox.open(LOOKUPS_MAILBOX_BYTES)
+            if config.needs_lookup_process
+            else None,
             clusterer_mailbox=Mailbox.open(CLUSTERER_MAILBOX_BYTES)
             if config.cluster.is_clustering_enabled
             else None,
@@ -166,7 +170,7 @@ class SupervisorResources:
             readiness_pipe=os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC),
             policy_bytecode=script,
             revision_board=ConfigRevisionBoard(),
-            service_manager=manager,
+            service_manager=systemd,
         )
 
     def open_stop_eventfd(self, slot: ChildSlot) -> None:
@@ -184,15 +188,19 @@ class SupervisorResources:
         """
         more = True
         while more:
-            if not self._unread:
+            if not self._ready_pids_unread_bytes:
                 try:
-                    self._unread = os.readv(self.readiness_pipe[0], [self._arrivals])
+                    self._ready_pids_unread_bytes = os.readv(
+                        self.readiness_pipe[0], [self._ready_pids_buffer]
+                    )
                 except BlockingIOError:
                     return
-            more = self._unread == len(self._arrivals)
-            starts = range(0, self._unread, _PID.size)
-            found.update([_PID.unpack_from(self._arrivals, start)[0] for start in starts])
-            self._unread = 0
+            more = self._ready_pids_unread_bytes == len(self._ready_pids_buffer)
+            starts = range(0, self._ready_pids_unread_bytes, _PID_STRUCT.size)
+            found.update(
+                [_PID_STRUCT.unpack_from(self._ready_pids_buffer, start)[0] for start in starts]
+            )
+            self._ready_pids_unread_bytes = 0
 
     def allocate_for_workers(self, endpoints: Iterable[Endpoint], places: list[int]) -> None:
         """Open the sockets and shared-memory files that a new generation of workers needs.
@@ -207,9 +215,9 @@ class SupervisorResources:
                 self.socket_groups[endpoint] = open_socket_group(endpoint, len(places), wanted, [])
             else:
                 group.add_sockets_until_count(len(places))
-        for place in places:
+        for index in places:
             self.tables.prepare_worker_slot(
-                place, self.config.node.runtime_dir, workers.inbox_bytes
+                index, self.config.node.runtime_dir, workers.inbox_bytes
             )
 
     def bind_sockets(self, workers: int) -> None:
@@ -244,7 +252,7 @@ class SupervisorResources:
         set_process_title(slot.process_title, self.config.path)
         signals.init_child_signals()
         faulthandler.enable(all_threads=False)
-        faulthandler.register(signals.TRACE, all_threads=False)
+        faulthandler.register(signals.DUMP_STACK, all_threads=False)
         os.close(self.liveness_pipe[1])
         os.close(self.readiness_pipe[0])
         self.log_output.pipe.close_read_end_in_child()
@@ -255,8 +263,11 @@ class SupervisorResources:
         self.tables.slots.claim_row(slot.row, os.getpid(), slot.process_title, now, VERSION, FOLDER)
         own = self.tables.slots.counters(slot.row)
         generation = next(each for each in generations if slot.generation in {0, each.number})
-        sockets, neighbours = self._sockets(slot, generation, 0), self._sockets(slot, generation, 1)
-        self._close_sockets(set(chain(*sockets, *neighbours)))
+        sockets, neighbours = (
+            self._worker_socket_fds(slot, generation, 0),
+            self._worker_socket_fds(slot, generation, 1),
+        )
+        self._close_sockets_except(set(chain(*sockets, *neighbours)))
         if self.stream_tables is not None and slot.spec.role != STREAMS_ROLE:
             self.stream_tables.stop_listening()
         return ChildProcessContext(
@@ -269,7 +280,7 @@ class SupervisorResources:
             sockets=sockets,
             neighbours=neighbours,
             listeners=[Address.parse(e.host.encode(), e.port) for e in generation.endpoints],
-            predecessors=_predecessors(generation, generations),
+            predecessors=_map_listeners_to_old_workers(generation, generations),
             inbox_eventfds=self.inbox_eventfds,
             lookups_mailbox=self.lookups_mailbox,
             clusterer_mailbox=self.clusterer_mailbox,
@@ -300,8 +311,8 @@ class SupervisorResources:
     def wake_all_children(self) -> None:
         """Wake every child process immediately."""
         signal_eventfd(self.wakeup_fd)
-        for place in self.tables.places.active_slots():
-            signal_eventfd(self.inbox_eventfds[place])
+        for worker_index in self.tables.places.active_slots():
+            signal_eventfd(self.inbox_eventfds[worker_index])
 
     def store_sockets_in_systemd(self) -> None:
         """Store the UDP sockets in systemd's descriptor store, to survive a supervisor crash."""
@@ -313,38 +324,38 @@ class SupervisorResources:
     def _report_child_ready(self) -> None:
         """Restore normal priority and report readiness to the supervisor; called once per child."""
         priority.restore_priority(self.child_nice_value)
-        os.write(self.readiness_pipe[1], _PID.pack(os.getpid()))
+        os.write(self.readiness_pipe[1], _PID_STRUCT.pack(os.getpid()))
 
-    def _sockets(
-        self, slot: ChildSlot, generation: WorkerGeneration, further: int
+    def _worker_socket_fds(
+        self, slot: ChildSlot, generation: WorkerGeneration, worker_offset: int
     ) -> list[list[int]]:
         """Return the UDP socket descriptors that a worker reads, as one list per listener.
 
-        With `further` 0 this is the worker in `slot`. With 1 it is the next worker of the same
-        generation, whose sockets this one reads if that worker stalls.
+        With `worker_offset` 0 this is the worker in `slot`. With 1 it is the next worker of the
+        same generation, whose sockets this one reads if that worker stalls.
         """
-        if not slot.generation or further >= len(generation.slots):
+        if not slot.generation or worker_offset >= len(generation.slots):
             return []
-        reader = (slot.number + further) % len(generation.slots)
+        reader = (slot.number + worker_offset) % len(generation.slots)
         return [
             self.socket_groups[endpoint].fds[reader :: len(generation.slots)]
             for endpoint in generation.endpoints
         ]
 
-    def _close_sockets(self, kept: set[int]) -> None:
+    def _close_sockets_except(self, needed_fds: set[int]) -> None:
         for group in self.socket_groups.values():
-            for fd in set(group.fds) - kept:
+            for fd in set(group.fds) - needed_fds:
                 os.close(fd)
 
 
-def _predecessors(
+def _map_listeners_to_old_workers(
     generation: WorkerGeneration, generations: list[WorkerGeneration]
 ) -> dict[int, tuple[int, ...]]:
-    """Build the table that translates listener numbers from new workers to older ones.
+    """Map each listening address of `generation` to its listener number in older workers.
 
-    The same listening address can have a different number in each generation of workers. For each
-    older worker's index, the result gives its number for each address of `generation`, or -1 if it
-    does not listen there.
+    The same address can have a different number in each generation of workers. The result has a
+    tuple for each older worker's index, with -1 for an address on which that worker does not
+    listen.
     """
     found: dict[int, tuple[int, ...]] = {}
     for older in generations:
@@ -355,15 +366,17 @@ def _predecessors(
     return found
 
 
-def _open_groups(
-    config: Config, log: Log, kept: dict[str, list[int]]
+def _open_socket_groups(
+    config: Config, log: Log, systemd_fds: dict[str, list[int]]
 ) -> dict[Endpoint, ReuseportSocketGroup]:
     wanted = config.listen.receive_buffer
     groups = {
-        each: open_socket_group(each, config.workers.udp, wanted, kept.pop(fd_store_name(each), []))
+        each: open_socket_group(
+            each, config.workers.udp, wanted, systemd_fds.pop(fd_store_name(each), [])
+        )
         for each in config.listen.udp
     }
-    close_unused_fds(kept)
+    close_unused_fds(systemd_fds)
     for host in config.listen.hosts:
         if not is_local_address(host):
             log.notice("address is not on this machine yet", address=host)

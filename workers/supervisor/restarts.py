@@ -9,11 +9,12 @@ from typing import Final
 from workers.runtime.child import BOOT_DEADLINE_S, ExitCode
 from workers.supervisor.slots import ChildSlot, ProcessExit
 
-FREE_FAILURES: Final = 5  # crashes within the window that are restarted without delay
-FREE_EARLY_KILLS: Final = 20  # the same limit for external kills before the child was ready
+MAX_UNDELAYED_RESTARTS: Final = 5  # crashes within the window that are restarted without delay
+# the same limit for external kills before the child was ready
+MAX_UNDELAYED_STARTUP_KILLS: Final = 20
 FAILURE_WINDOW_S: Final = 10.0
-FIRST_DELAY_S: Final = 0.1
-LONGEST_DELAY_S: Final = 30.0
+FIRST_RESTART_DELAY_S: Final = 0.1
+MAX_RESTART_DELAY_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +37,11 @@ class StopServer:
 
 
 RestartDecision = ExpectedExit | RestartChild | StopServer
-_FATAL_AT_BOOT: Final = {ExitCode.BOOT_FAILED, ExitCode.CONFIG_ERROR, ExitCode.SHM_CORRUPT}
+_FATAL_STARTUP_EXIT_CODES: Final = {
+    ExitCode.BOOT_FAILED,
+    ExitCode.CONFIG_ERROR,
+    ExitCode.SHM_CORRUPT,
+}
 EXTERNAL_KILL_SIGNALS: Final = {signal.SIGKILL, signal.SIGTERM}
 
 
@@ -46,7 +51,7 @@ def decide_restart(
     """Decide whether and when to restart the process that has exited from `slot`."""
     if stopping:
         return ExpectedExit()
-    if not slot.ever_up and exit.code in _FATAL_AT_BOOT:
+    if not slot.ever_up and exit.code in _FATAL_STARTUP_EXIT_CODES:
         return StopServer(f"{slot.process_title} could not start")
     if not slot.ever_up and slot.aborted_at is not None:
         return StopServer(f"{slot.process_title} did not start within {BOOT_DEADLINE_S:.0f} s")
@@ -54,13 +59,13 @@ def decide_restart(
         # an external kill does not suggest that the next process will fail
         return RestartChild(0.0)
     recent = 1 + sum(1 for at in slot.failures if now - at <= FAILURE_WINDOW_S)
-    if not slot.ever_up and recent > FREE_FAILURES:
+    if not slot.ever_up and recent > MAX_UNDELAYED_RESTARTS:
         return StopServer(f"{slot.process_title} exited {recent} times during startup: {exit}")
-    free = _free_failures(exit, slot)
+    free = _undelayed_restart_limit(exit, slot)
     if recent <= free:
         return RestartChild(0.0)
     return RestartChild(
-        min(LONGEST_DELAY_S, FIRST_DELAY_S * 2.0 ** (_failure_streak(slot, now) - free))
+        min(MAX_RESTART_DELAY_S, FIRST_RESTART_DELAY_S * 2.0 ** (_failure_streak(slot, now) - free))
     )
 
 
@@ -69,14 +74,14 @@ def _was_killed_externally(exit: ProcessExit, slot: ChildSlot) -> bool:
     return exit.signal in EXTERNAL_KILL_SIGNALS and slot.aborted_at is None
 
 
-def _free_failures(exit: ProcessExit, slot: ChildSlot) -> int:
+def _undelayed_restart_limit(exit: ProcessExit, slot: ChildSlot) -> int:
     """Return how often a child may fail in quick succession before its restarts are delayed.
 
     The number depends on whether it was killed externally, and on whether it had finished starting.
     """
     if _was_killed_externally(exit, slot):
-        return FREE_EARLY_KILLS  # limited, because it may be the OOM killer
-    return FREE_FAILURES if slot.up_at is not None else 1
+        return MAX_UNDELAYED_STARTUP_KILLS  # limited, because it may be the OOM killer
+    return MAX_UNDELAYED_RESTARTS if slot.up_at is not None else 1
 
 
 def record_child_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None:
@@ -92,7 +97,7 @@ def _failure_streak(slot: ChildSlot, now: float) -> int:
     """
     streak, later = 1, now
     for at in reversed(slot.failures):
-        if later - at > FAILURE_WINDOW_S + LONGEST_DELAY_S:
+        if later - at > FAILURE_WINDOW_S + MAX_RESTART_DELAY_S:
             break
         streak, later = streak + 1, at
     return streak

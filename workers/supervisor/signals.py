@@ -19,18 +19,18 @@ from typing import Final
 STOP: Final = frozenset({signal.SIGTERM, signal.SIGINT})
 QUIT: Final = frozenset({signal.SIGQUIT})
 RELOAD: Final = frozenset({signal.SIGHUP})
-REOPEN: Final = frozenset({signal.SIGUSR1})
+REOPEN_LOG: Final = frozenset({signal.SIGUSR1})
 MORE_WORKERS: Final = frozenset({signal.SIGTTIN})
 FEWER_WORKERS: Final = frozenset({signal.SIGTTOU})
 UPGRADE: Final = frozenset({signal.SIGUSR2})
-COMMANDS: Final = STOP | QUIT | RELOAD | REOPEN | MORE_WORKERS | FEWER_WORKERS | UPGRADE
-WAITED_FOR: Final = COMMANDS | {signal.SIGCHLD}
+COMMAND_SIGNALS: Final = STOP | QUIT | RELOAD | REOPEN_LOG | MORE_WORKERS | FEWER_WORKERS | UPGRADE
+SUPERVISOR_SIGNALS: Final = COMMAND_SIGNALS | {signal.SIGCHLD}
 # A child is stopped only through its stop_fd: signals that a terminal or init system sends to the
 # whole process group must not kill a worker that the supervisor wants to stop gracefully.
-IGNORED_BY_CHILDREN: Final = COMMANDS
+IGNORED_BY_CHILDREN: Final = COMMAND_SIGNALS
 
 # Makes a child dump its stack and continue; no sipherd timer uses this signal.
-TRACE: Final = signal.SIGVTALRM
+DUMP_STACK: Final = signal.SIGVTALRM
 
 _libc = ctypes.CDLL(None, use_errno=True)
 _SIGSET_BYTES: Final = 128
@@ -43,7 +43,7 @@ _PR_SET_PDEATHSIG: Final = 1
 
 def block_signals() -> None:
     """Block all signals that the supervisor waits for."""
-    signal.pthread_sigmask(signal.SIG_BLOCK, WAITED_FOR)
+    signal.pthread_sigmask(signal.SIG_BLOCK, SUPERVISOR_SIGNALS)
 
 
 def init_child_signals() -> None:
@@ -51,7 +51,7 @@ def init_child_signals() -> None:
     for number in IGNORED_BY_CHILDREN:
         signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, WAITED_FOR)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, SUPERVISOR_SIGNALS)
 
 
 def die_with_parent(parent: int) -> None:
@@ -77,38 +77,40 @@ class SupervisorPoller:
     """The supervisor's only wait point: polls for signals and readable files, with a timeout."""
 
     def __init__(self) -> None:
-        self.signal_fd = _signal_fd(WAITED_FOR)
-        self._infos = bytearray(SAFE_READ_BYTES)
-        self._filled = 0
-        self._readers: dict[int, Callable[[], None]] = {}
+        self.signal_fd = _signal_fd(SUPERVISOR_SIGNALS)
+        self._siginfo_buffer = bytearray(SAFE_READ_BYTES)
+        self._buffered_bytes = 0
+        self._read_callbacks: dict[int, Callable[[], None]] = {}
         self._poll = select.poll()
         self._poll.register(self.signal_fd, select.POLLIN)
 
     def watch_fd(self, fd: int, reader: Callable[[], None] | None = None) -> None:
         """Wake up, and call `reader`, whenever `fd` is readable."""
         if reader is not None:
-            self._readers[fd] = reader
+            self._read_callbacks[fd] = reader
         self._poll.register(fd, select.POLLIN)
 
     def wait(self, timeout_s: float | None, found: deque[int]) -> None:
         """Wait for an event or the timeout, and append any received signals to `found`."""
         events = self._poll.poll(None if timeout_s is None else max(0, timeout_s * 1_000))
         for fd, _ in events:
-            if reader := self._readers.get(fd):
+            if reader := self._read_callbacks.get(fd):
                 reader()
         self._read_signals(found)
 
-    def _read_signals(self, found: deque[int]) -> None:
-        """Read all pending signals from the signalfd and append their numbers to `found`.
+    def _read_signals(self, signal_numbers: deque[int]) -> None:
+        """Read all pending signals from the signalfd and append their numbers to `signal_numbers`.
 
         The raw data stays buffered until it is decoded, so that an exception cannot lose a signal.
         """
         while True:
-            if not self._filled:
+            if not self._buffered_bytes:
                 try:
-                    self._filled = os.readv(self.signal_fd, [self._infos])
+                    self._buffered_bytes = os.readv(self.signal_fd, [self._siginfo_buffer])
                 except BlockingIOError:
                     return
-            starts = range(0, self._filled, _SIGINFO_BYTES)
-            found.extend([struct.unpack_from("=I", self._infos, start)[0] for start in starts])
-            self._filled = 0
+            starts = range(0, self._buffered_bytes, _SIGINFO_BYTES)
+            signal_numbers.extend(
+                [struct.unpack_from("=I", self._siginfo_buffer, start)[0] for start in starts]
+            )
+            self._buffered_bytes = 0

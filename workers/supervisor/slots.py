@@ -30,10 +30,11 @@ class ChildSlot:
     generation: int = 0  # worker generation; 0 if it is not a worker
     number: int = 0  # within its generation
     leaving: bool = False  # it is expected to exit
-    found_slow: bool = False  # already reported as slow since its last heartbeat
+    is_reported_slow: bool = False  # already reported as slow since its last heartbeat
     aborted_at: float | None = None
     respawn_at: float | None = None
-    ends_by: float | None = None  # deadline to exit for its successor; it is killed after that
+    # deadline to exit for its successor; it is killed after that
+    exit_deadline: float | None = None
     failures: deque[float] = field(default_factory=lambda: deque(maxlen=64))
 
     @property

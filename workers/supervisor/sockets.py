@@ -67,21 +67,21 @@ class ReuseportSocketGroup:
 
 
 def open_socket_group(
-    endpoint: Endpoint, count: int, receive_buffer: int, kept: list[int]
+    endpoint: Endpoint, count: int, receive_buffer: int, systemd_fds: list[int]
 ) -> ReuseportSocketGroup:
     """Open a group of at least `count` SO_REUSEPORT UDP sockets for one listening address.
 
-    `kept` holds sockets that systemd has preserved from the previous run. They are reused, so that
-    their queued datagrams are not lost.
+    `systemd_fds` holds sockets that systemd has preserved from the previous run. They are reused,
+    so that their queued datagrams are not lost.
     """
     opened: list[socket.socket] = []
     try:
-        for fd in kept:
+        for fd in systemd_fds:
             opened.append(_adopt_socket(fd, endpoint))
         if not opened:
             _check_address_free(endpoint)
         while len(opened) < count:
-            opened.append(_open(endpoint, receive_buffer))
+            opened.append(_open_bound_socket(endpoint, receive_buffer))
         granted = opened[0].getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
     except OSError as error:
         for each in opened:
@@ -145,7 +145,7 @@ def _check_address_free(endpoint: Endpoint) -> None:
         probe.bind((endpoint.host, endpoint.port))
 
 
-def _open(endpoint: Endpoint, receive_buffer: int) -> socket.socket:
+def _open_bound_socket(endpoint: Endpoint, receive_buffer: int) -> socket.socket:
     member = _create_reuseport_socket(endpoint, receive_buffer)
     try:
         member.bind((endpoint.host, endpoint.port))
@@ -164,8 +164,8 @@ def _create_reuseport_socket(endpoint: Endpoint, receive_buffer: int) -> socket.
     return member
 
 
-def _set_receive_buffer(member: socket.socket, size: int) -> None:
+def _set_receive_buffer(sock: socket.socket, size: int) -> None:
     try:
-        member.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, size)
+        sock.setsockopt(socket.SOL_SOCKET, SO_RCVBUFFORCE, size)
     except PermissionError:  # beyond net.core.rmem_max only with CAP_NET_ADMIN
-        member.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, size)

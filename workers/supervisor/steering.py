@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from workers.runtime.logs import Log
     from workers.supervisor.sockets import ReuseportSocketGroup
 
-Line = tuple[int, int | str, int, int | str] | str  # an instruction or a label
+InstructionOrLabel = tuple[int, int | str, int, int | str] | str  # an instruction or a label
 
 
 class BpfSearchLimits(NamedTuple):
@@ -38,111 +38,134 @@ class BpfSearchLimits(NamedTuple):
 # Linux before 6.7 takes the second
 SEARCH_LIMITS: Final = (BpfSearchLimits(1_024, 512, 96), BpfSearchLimits(576, 128, 56))
 CALL_ID_PREFIX: Final = b"\r\nCall-ID: "
-SKIPPED_BYTES: Final = 64  # bytes skipped: the start line and the first Via
-STRIDE: Final = 8  # one of any 8 consecutive offsets has four bytes of the header name
-BLOCK: Final = 8 * STRIDE
-WORD: Final = 4
-HASH, BEGIN, LETTERS = range(3)  # BPF scratch memory cells
-NO_SOCKET: Final = 0xFFFF_FFFF  # not a valid socket index, so the kernel chooses
+SEARCH_START_OFFSET: Final = 64  # bytes skipped: the start line and the first Via
+SEARCH_STRIDE_BYTES: Final = 8  # one of any 8 consecutive offsets has four bytes of the header name
+SEARCH_BLOCK_BYTES: Final = 8 * SEARCH_STRIDE_BYTES
+BPF_WORD_BYTES: Final = 4
+SCRATCH_HASH, SCRATCH_HEADER_OFFSET, SCRATCH_CALL_ID_BYTES = range(3)  # BPF scratch memory cells
+INVALID_SOCKET_INDEX: Final = 0xFFFF_FFFF  # not a valid socket index, so the kernel chooses
 
-RETURN_NO_SOCKET: Final = (bpf.RETURN, 0, 0, NO_SOCKET)
-WORDS: Final = tuple(bpf.bpf_word(CALL_ID_PREFIX[at : at + WORD]) for at in range(STRIDE))
+RETURN_KERNEL_CHOICE: Final = (bpf.RETURN, 0, 0, INVALID_SOCKET_INDEX)
+CALL_ID_PREFIX_WORDS: Final = tuple(
+    bpf.bpf_word(CALL_ID_PREFIX[at : at + BPF_WORD_BYTES]) for at in range(SEARCH_STRIDE_BYTES)
+)
 
 
 def build_steering_program(
-    workers: int, reach: BpfSearchLimits = SEARCH_LIMITS[0]
+    workers: int, limits: BpfSearchLimits = SEARCH_LIMITS[0]
 ) -> list[bpf.Instruction]:
     """Build the BPF program that returns the index of the worker that owns the call."""
     if workers == 1:
-        return [RETURN_NO_SOCKET]  # only one worker to choose from
-    code: list[Line] = [(bpf.LOAD_LENGTH, 0, 0, 0), (bpf.JUMP_IF_AT_LEAST, 1, 0, SKIPPED_BYTES)]
-    code += [RETURN_NO_SOCKET, (bpf.LOAD, 0, 0, 0)]
+        return [RETURN_KERNEL_CHOICE]  # only one worker to choose from
+    code: list[InstructionOrLabel] = [
+        (bpf.LOAD_LENGTH, 0, 0, 0),
+        (bpf.JUMP_IF_AT_LEAST, 1, 0, SEARCH_START_OFFSET),
+    ]
+    code += [RETURN_KERNEL_CHOICE, (bpf.LOAD, 0, 0, 0)]
     for alone in (b"REGI", b"OPTI"):
-        code += [(bpf.JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(alone)), RETURN_NO_SOCKET]
-    code += [(bpf.SET_INDEX, 0, 0, SKIPPED_BYTES - STRIDE)]
+        code += [(bpf.JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(alone)), RETURN_KERNEL_CHOICE]
+    code += [(bpf.SET_INDEX, 0, 0, SEARCH_START_OFFSET - SEARCH_STRIDE_BYTES)]
     for search, bytes_long in (
-        ("first", reach.max_first_search_bytes - SKIPPED_BYTES),
-        ("second", reach.max_second_search_bytes),
+        ("first", limits.max_first_search_bytes - SEARCH_START_OFFSET),
+        ("second", limits.max_second_search_bytes),
     ):
-        code += [*_search(search, bytes_long), *_compare()]
-    code += [RETURN_NO_SOCKET, "hash", *_hash(reach.max_call_id_bytes)]
+        code += [*_emit_header_search(search, bytes_long), *_emit_header_name_check()]
+    code += [RETURN_KERNEL_CHOICE, "hash", *_emit_call_id_hash(limits.max_call_id_bytes)]
     code += [(bpf.AND, 0, 0, SHARDS - 1), (bpf.MODULO, 0, 0, workers)]
-    return _resolve_labels([*code, (bpf.RETURN_RESULT, 0, 0, 0)])
+    return _resolve_labels([*code, (bpf.RETURN_ACCUMULATOR, 0, 0, 0)])
 
 
-def _search(name: str, bytes_long: int) -> list[Line]:
+def _emit_header_search(label: str, search_bytes: int) -> list[InstructionOrLabel]:
     """Return BPF instructions that scan a datagram for any four bytes of the Call-ID header name.
 
     They leave the position of the match in the BPF index register.
     """
-    code: list[Line] = []
-    for block in range(bytes_long // BLOCK):
+    code: list[InstructionOrLabel] = []
+    for block in range(search_bytes // SEARCH_BLOCK_BYTES):
         code += [(bpf.LOAD_LENGTH, 0, 0, 0), (bpf.SUBTRACT_INDEX, 0, 0, 0)]
         # a load past the end makes the program return 0
-        enough = STRIDE + BLOCK + len(CALL_ID_PREFIX)
-        code += [(bpf.JUMP_IF_AT_LEAST, 1, 0, enough), RETURN_NO_SOCKET]
-        found = f"{name} {block}"
-        for _ in range(BLOCK // STRIDE):
-            code += [*_move(STRIDE), (bpf.LOAD_AT_INDEX, 0, 0, 0)]
-            code += [(bpf.JUMP_IF_EQUAL, found, 0, each) for each in WORDS]
+        enough = SEARCH_STRIDE_BYTES + SEARCH_BLOCK_BYTES + len(CALL_ID_PREFIX)
+        code += [(bpf.JUMP_IF_AT_LEAST, 1, 0, enough), RETURN_KERNEL_CHOICE]
+        found = f"{label} {block}"
+        for _ in range(SEARCH_BLOCK_BYTES // SEARCH_STRIDE_BYTES):
+            code += [*_emit_advance(SEARCH_STRIDE_BYTES), (bpf.LOAD_AT_INDEX, 0, 0, 0)]
+            code += [(bpf.JUMP_IF_EQUAL, found, 0, each) for each in CALL_ID_PREFIX_WORDS]
         # conditional jumps reach at most 255 instructions
-        code += [(bpf.JUMP, 0, 0, 1), found, (bpf.JUMP, 0, 0, name)]
-    return [*code, RETURN_NO_SOCKET, name]
+        code += [(bpf.JUMP, 0, 0, 1), found, (bpf.JUMP, 0, 0, label)]
+    return [*code, RETURN_KERNEL_CHOICE, label]
 
 
-def _move(by: int) -> list[Line]:
+def _emit_advance(by: int) -> list[InstructionOrLabel]:
     """Return BPF instructions that advance the read position (the index register) by `by` bytes."""
     return [
-        (bpf.LOAD_NUMBER, 0, 0, by & 0xFFFF_FFFF),
+        (bpf.LOAD_IMMEDIATE, 0, 0, by & 0xFFFF_FFFF),
         (bpf.ADD_INDEX, 0, 0, 0),
-        (bpf.TO_INDEX, 0, 0, 0),
+        (bpf.COPY_TO_INDEX, 0, 0, 0),
     ]
 
 
-def _compare() -> list[Line]:
+def _emit_header_name_check() -> list[InstructionOrLabel]:
     """Return BPF instructions that check whether a partial match is really the Call-ID header.
 
     They move back to the start of the header name and, if the whole name matches, jump to the label
     "hash".
     """
-    code: list[Line] = []
-    for at, each in enumerate(WORDS):
-        others = 5 * (len(WORDS) - at - 1)
-        code += [(bpf.JUMP_IF_EQUAL, 0, 4, each), *_move(-at), (bpf.JUMP, 0, 0, others)]
-    parts = (0, 4, len(CALL_ID_PREFIX) - WORD)
+    code: list[InstructionOrLabel] = []
+    for at, each in enumerate(CALL_ID_PREFIX_WORDS):
+        others = 5 * (len(CALL_ID_PREFIX_WORDS) - at - 1)
+        code += [(bpf.JUMP_IF_EQUAL, 0, 4, each), *_emit_advance(-at), (bpf.JUMP, 0, 0, others)]
+    parts = (0, 4, len(CALL_ID_PREFIX) - BPF_WORD_BYTES)
     for left, at in zip((4, 2, 0), parts, strict=True):
-        part = bpf.bpf_word(CALL_ID_PREFIX[at : at + WORD])
+        part = bpf.bpf_word(CALL_ID_PREFIX[at : at + BPF_WORD_BYTES])
         code += [(bpf.LOAD_AT_INDEX, 0, 0, at), (bpf.JUMP_IF_EQUAL, 0, left + 1, part)]
     return [*code, (bpf.JUMP, 0, 0, "hash")]
 
 
-def _hash(longest: int) -> list[Line]:
+def _emit_call_id_hash(max_bytes: int) -> list[InstructionOrLabel]:
     """Return BPF instructions that hash the Call-ID value, up to a space or the end of the line."""
-    code: list[Line] = [(bpf.STORE_INDEX, 0, 0, BEGIN), (bpf.SET_INDEX, 0, 0, FNV_OFFSET)]
-    for at in range(0, longest, WORD):
-        code += [(bpf.STORE_INDEX, 0, 0, HASH), (bpf.LOAD_INDEX, 0, 0, BEGIN)]
-        code += [(bpf.LOAD_AT_INDEX, 0, 0, len(CALL_ID_PREFIX) + at), (bpf.STORE, 0, 0, LETTERS)]
-        code += [(bpf.LOAD_INDEX, 0, 0, HASH)]
+    code: list[InstructionOrLabel] = [
+        (bpf.STORE_INDEX, 0, 0, SCRATCH_HEADER_OFFSET),
+        (bpf.SET_INDEX, 0, 0, FNV_OFFSET),
+    ]
+    for at in range(0, max_bytes, BPF_WORD_BYTES):
+        code += [
+            (bpf.STORE_INDEX, 0, 0, SCRATCH_HASH),
+            (bpf.LOAD_INDEX, 0, 0, SCRATCH_HEADER_OFFSET),
+        ]
+        code += [
+            (bpf.LOAD_AT_INDEX, 0, 0, len(CALL_ID_PREFIX) + at),
+            (bpf.STORE, 0, 0, SCRATCH_CALL_ID_BYTES),
+        ]
+        code += [(bpf.LOAD_INDEX, 0, 0, SCRATCH_HASH)]
         for shift in (24, 16, 8, 0):
-            code += [(bpf.LOAD_CELL, 0, 0, LETTERS), (bpf.SHIFT_RIGHT, 0, 0, shift)]
+            code += [
+                (bpf.LOAD_SCRATCH, 0, 0, SCRATCH_CALL_ID_BYTES),
+                (bpf.SHIFT_RIGHT, 0, 0, shift),
+            ]
             code += [(bpf.AND, 0, 0, 0xFF), (bpf.JUMP_IF_ABOVE, 1, 0, ord(" "))]
             code += [(bpf.JUMP, 0, 0, "hashed"), (bpf.XOR_INDEX, 0, 0, 0)]
-            code += [(bpf.MULTIPLY, 0, 0, FNV_PRIME), (bpf.TO_INDEX, 0, 0, 0)]
-    return [*code, RETURN_NO_SOCKET, "hashed", (bpf.LOAD_NUMBER, 0, 0, 0), (bpf.ADD_INDEX, 0, 0, 0)]
+            code += [(bpf.MULTIPLY, 0, 0, FNV_PRIME), (bpf.COPY_TO_INDEX, 0, 0, 0)]
+    return [
+        *code,
+        RETURN_KERNEL_CHOICE,
+        "hashed",
+        (bpf.LOAD_IMMEDIATE, 0, 0, 0),
+        (bpf.ADD_INDEX, 0, 0, 0),
+    ]
 
 
-def _resolve_labels(code: Sequence[Line]) -> list[bpf.Instruction]:
+def _resolve_labels(code: Sequence[InstructionOrLabel]) -> list[bpf.Instruction]:
     """Resolve labels into relative jump offsets and return the instructions."""
-    places: dict[str, int] = {}
+    label_offsets: dict[str, int] = {}
     plain: list[tuple[int, int | str, int, int | str]] = []
     for line in code:
         if isinstance(line, str):
-            places[line] = len(plain)
+            label_offsets[line] = len(plain)
         else:
             plain.append(line)
 
     def distance(to: int | str, at: int) -> int:
-        return places[to] - at - 1 if isinstance(to, str) else to
+        return label_offsets[to] - at - 1 if isinstance(to, str) else to
 
     return [
         (operation, distance(true, at), false, distance(operand, at))
@@ -154,23 +177,23 @@ def attach_call_id_steering(groups: Iterable[ReuseportSocketGroup], workers: int
     """Attach the Call-ID steering program for `workers` workers to each socket group."""
     for group in groups:
         try:
-            _attach(group.fds[0], workers)
+            _attach_steering_program(group.fds[0], workers)
         except OSError as error:  # workers then pass on the messages they do not own
             log.warning("kernel Call-ID steering unavailable", reason=error.strerror)
 
 
-def _attach(fd: int, workers: int) -> None:
+def _attach_steering_program(fd: int, workers: int) -> None:
     """Attach the BPF program that steers datagrams to workers by Call-ID to a socket group.
 
     If the kernel rejects the program as too large, a version that searches fewer bytes of each
     datagram is tried.
     """
-    for reach in SEARCH_LIMITS:
+    for limits in SEARCH_LIMITS:
         try:
             bpf.attach_bpf_program(
-                fd, bpf.SO_ATTACH_REUSEPORT_CBPF, build_steering_program(workers, reach)
+                fd, bpf.SO_ATTACH_REUSEPORT_CBPF, build_steering_program(workers, limits)
             )
             return
         except OSError as error:
-            if error.errno != errno.ENOMEM or reach is SEARCH_LIMITS[-1]:
+            if error.errno != errno.ENOMEM or limits is SEARCH_LIMITS[-1]:
                 raise

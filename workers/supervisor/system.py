@@ -18,7 +18,7 @@ from workers.system import priority
 
 # Exceptions that mean a resource shortage; without memory the interpreter itself may fail.
 SYSTEM_ERRORS: Final = (OSError, MemoryError, SystemError)
-_FAILED: Final = int(ExitCode.CRASHED)
+_CRASH_EXIT_STATUS: Final = int(ExitCode.CRASHED)
 
 
 class SystemCalls(Protocol):
@@ -59,20 +59,20 @@ class RealSystemCalls:
         The child waits until the parent has its PID: the fork may succeed with no memory left for
         the return value, which would leave an unknown process running.
         """
-        known, tell = os.pipe2(os.O_CLOEXEC)
-        parent, pid, status = os.getpid(), -1, _FAILED
+        ack_read_fd, ack_write_fd = os.pipe2(os.O_CLOEXEC)
+        parent, pid, status = os.getpid(), -1, _CRASH_EXIT_STATUS
         try:
             pid = os.fork()
             if pid:
-                os.write(tell, b"1")
+                os.write(ack_write_fd, b"1")
             else:
-                os.close(tell)
-                status = _run_after_parent_ack(known, child, parent)
+                os.close(ack_write_fd)
+                status = _run_after_parent_ack(ack_read_fd, child, parent)
         finally:
             if pid == 0:
                 os._exit(status)  # on any exception too: never unwind into the parent's frames
-            os.close(known)
-            os.close(tell)
+            os.close(ack_read_fd)
+            os.close(ack_write_fd)
         return pid
 
     def kill(self, pid: int, number: int) -> None:
@@ -98,17 +98,17 @@ class RealSystemCalls:
             os.waitpid(found.si_pid, os.WNOHANG)  # reap only after the exit has been recorded
 
 
-def _run_after_parent_ack(known: int, child: Callable[[], int], parent: int) -> int:
-    told = os.read(known, 1)
-    os.close(known)
-    if not told:
-        return _FAILED
+def _run_after_parent_ack(ack_fd: int, child: Callable[[], int], parent: int) -> int:
+    ack = os.read(ack_fd, 1)
+    os.close(ack_fd)
+    if not ack:
+        return _CRASH_EXIT_STATUS
     signals.die_with_parent(parent)
     try:
         return child()
     except BaseException:  # noqa: BLE001 - here ends everything that it has
         traceback.print_exc()
-    return _FAILED
+    return _CRASH_EXIT_STATUS
 
 
 def describe_error(error: Exception) -> str:

@@ -14,8 +14,8 @@ import time
 from collections.abc import Mapping, MutableMapping
 from typing import Final
 
-FIRST_FD: Final = 3
-WATCHDOGS_PER_PERIOD: Final = 2
+SD_LISTEN_FDS_START: Final = 3
+WATCHDOG_PINGS_PER_PERIOD: Final = 2
 MAX_FDS_PER_MESSAGE: Final = 253  # in one message: the kernel's SCM_MAX_FD
 
 
@@ -28,7 +28,7 @@ class SystemdNotifier:
             if address
             else {}
         )
-        self.watchdog_s = watchdog_s / WATCHDOGS_PER_PERIOD
+        self.watchdog_s = watchdog_s / WATCHDOG_PINGS_PER_PERIOD
         self._socket: socket.socket | None = None
         if address:
             made = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
@@ -94,7 +94,7 @@ def take_systemd_fds(environment: MutableMapping[str, str]) -> dict[str, list[in
     if pid != str(os.getpid()) or not count.isdigit():
         return found
     for number in range(int(count)):
-        fd = FIRST_FD + number
+        fd = SD_LISTEN_FDS_START + number
         os.set_inheritable(fd, False)
         found.setdefault(names[number] if number < len(names) else "", []).append(fd)
     return found

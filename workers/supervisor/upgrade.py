@@ -69,18 +69,20 @@ class LiveUpgradeProcedure:
         The test is a dry run of the takeover in a separate process. If it fails, the error is
         logged and the running version continues.
         """
-        held, log = self.resources, self.resources.log
+        resources, log = self.resources, self.resources.log
         try:
             version = yield from self._dry_run(
-                held.program_history.command, self._state(), DRY_RUN_TIMEOUT_S
+                resources.program_history.command, self._build_state(), DRY_RUN_TIMEOUT_S
             )
             log.notice("upgrading", version=VERSION, to=version)
             exec_with_state(
-                held.program_history.command, self._state(), held.service_manager.environment
+                resources.program_history.command,
+                self._build_state(),
+                resources.service_manager.environment,
             )
         except (SipherdError, *SYSTEM_ERRORS) as error:
             log.error("upgrade refused", reason=describe_error(error), version=VERSION)
-            self._count(counters.UPGRADES_REFUSED)
+            self._increment_counter(counters.UPGRADES_REFUSED)
 
     def _dry_run(self, program: ProgramCommand, state: UpgradeState, limit_s: float) -> Steps[str]:
         """Test in a separate process whether another program version could take over this server.
@@ -92,7 +94,7 @@ class LiveUpgradeProcedure:
         )
         return parse_dry_run_result(exit, lines)
 
-    def _state(self) -> UpgradeState:
+    def _build_state(self) -> UpgradeState:
         staying = [*self.generations.leaving, self.generations.serving]
         return build_upgrade_state(
             self.resources, ChildProcesses(self.slots, staying), self.is_reload_pending()
@@ -106,29 +108,29 @@ class LiveUpgradeProcedure:
         If a new child fails to start, the upgrade is rolled back. Do nothing if this program was
         not started by an upgrade.
         """
-        held, lineage = self.resources, self.resources.program_history
-        if lineage.received_state is None:
+        resources, history = self.resources, self.resources.program_history
+        if history.received_state is None:
             return
-        if lineage.rollback_reason:
-            held.log.error("upgrade failed", reason=lineage.rollback_reason, version=VERSION)
-            self._count(counters.UPGRADES_FAILED)
-            lineage.rollback_reason = ""
-        before = lineage.rollback_target
+        if history.rollback_reason:
+            resources.log.error("upgrade failed", reason=history.rollback_reason, version=VERSION)
+            self._increment_counter(counters.UPGRADES_FAILED)
+            history.rollback_reason = ""
+        before = history.rollback_target
         try:
             yield from self._replace_all_children()
             if before is not None:
-                held.log.notice(
+                resources.log.notice(
                     "upgraded", version=VERSION, before=before.command.version, folder=FOLDER
                 )
-                self._count(counters.UPGRADES)
+                self._increment_counter(counters.UPGRADES)
         except SipherdError as error:
-            yield from self._roll_back(lineage.received_state, str(error))
-        lineage.received_state = None
+            yield from self._roll_back(history.received_state, str(error))
+        history.received_state = None
         if before is not None:
             os.close(before.area)
             # the previous version, which may have needed it, cannot return
             unset_pure_python_env_var()
-            held.service_manager.notify_ready(f"running, version {VERSION}")
+            resources.service_manager.notify_ready(f"running, version {VERSION}")
 
     def _replace_all_children(self) -> Steps[None]:
         """Replace all children with processes of this version.
@@ -136,7 +138,7 @@ class LiveUpgradeProcedure:
         Roles that are new in this version start first, because they replace nothing. Then come the
         workers, as one generation, and then the other children one at a time.
         """
-        while left := [slot for slot in self.slots if not self._is_done(slot)]:
+        while left := [slot for slot in self.slots if not self._needs_no_replacement(slot)]:
             slot = min(
                 left, key=lambda slot: (not self._runs_this_version(slot), not slot.generation)
             )
@@ -148,7 +150,7 @@ class LiveUpgradeProcedure:
     def _runs_this_version(self, slot: ChildSlot) -> bool:
         return slot.image == self.resources.program_history.program_count
 
-    def _is_done(self, slot: ChildSlot) -> bool:
+    def _needs_no_replacement(self, slot: ChildSlot) -> bool:
         """Return True if a live upgrade has nothing left to do for a child process.
 
         That is the case if it already runs the new version, is exiting, or is a streams process.
@@ -180,47 +182,47 @@ class LiveUpgradeProcedure:
         now = self.validation_process.system.now()
         if slot.pid and not self._runs_this_version(slot):
             wake_child(slot)
-            slot.ends_by = now + grace_s
+            slot.exit_deadline = now + grace_s
         # the old process failed; that says nothing about the new one
         elif not self._runs_this_version(slot):
             slot.respawn_at = now
         within_s = grace_s + 2 * BOOT_DEADLINE_S
         yield WaitUntil(
             lambda: (
-                self._is_done(slot)
+                self._needs_no_replacement(slot)
                 or (self._runs_this_version(slot) and slot.is_in_restart_backoff)
             ),
             within_s,
         )
-        if not self._is_done(slot):
+        if not self._needs_no_replacement(slot):
             raise SipherdError(f"{slot.process_title} could not start")
 
-    def _roll_back(self, came: UpgradeState, reason: str) -> Steps[None]:
+    def _roll_back(self, received_state: UpgradeState, reason: str) -> Steps[None]:
         """Roll back by executing the previous version; returns only if that is impossible."""
-        log, before = self.resources.log, came.before
+        log, before = self.resources.log, received_state.before
         failure = f"version {VERSION}: {reason}"
         try:
             if before is None:  # this is already the rolled-back version
                 raise SipherdError(reason)
             log.error("rolling back upgrade", reason=reason, version=VERSION)
             program = before.command
-            state = build_rollback_state(self._state(), came, failure)
+            state = build_rollback_state(self._build_state(), received_state, failure)
             version = yield from self._dry_run(program, state, ROLLBACK_DRY_RUN_TIMEOUT_S)
             if version != program.version:
                 raise SipherdError(f"{program} has been replaced by version {version}")
-            known = {child.role for child in came.children}
+            known = {child.role for child in received_state.children}
             for slot in self.slots:
                 if slot.pid and slot.role not in known:
                     self.validation_process.system.kill(slot.pid, signal.SIGKILL)
                     # the previous version does not know this slot
                     self.resources.tables.slots.release_row(slot.row)
-            state = build_rollback_state(self._state(), came, failure)
+            state = build_rollback_state(self._build_state(), received_state, failure)
             exec_with_state(program, state, self.resources.service_manager.environment)
         except (SipherdError, *SYSTEM_ERRORS) as error:
             log.error("upgrade not undone", reason=describe_error(error))
 
-    def _count(self, column: int) -> None:
-        self.resources.tables.slots.counters(0).add(column)
+    def _increment_counter(self, counter_index: int) -> None:
+        self.resources.tables.slots.counters(0).add(counter_index)
 
 
 # -- the dry run -----------------------------------------------------------------------------------

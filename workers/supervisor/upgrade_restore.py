@@ -38,17 +38,18 @@ from workers.tables.opening import SharedFileOpenContext
 from workers.tables.runtime_dir import load_or_create_node_secret
 from workers.tables.streams import STREAMS_ROLE, StreamTables
 
-LEVELS: Final = "levels"
-LOOKUPS: Final = "lookups"
-CLUSTERER_MAILBOX: Final = "orders"
-INBOXES: Final = "inboxes"
-READERS: Final = "readers"
+LOG_LEVELS_FD_KEY: Final = "levels"
+LOOKUPS_MAILBOX_KEY: Final = "lookups"
+CLUSTERER_MAILBOX_KEY: Final = "orders"
+INBOX_EVENTFDS_KEY: Final = "inboxes"
+READER_EVENTFDS_KEY: Final = "readers"
 
 
 def build_rollback_target(resources: SupervisorResources) -> PreviousProgram:
     """Record what is needed to return to the running program version if an upgrade fails.
 
-    That is its command line, its configuration and its shared memory for reloads.
+    That is its command line, its configuration, and the shared memory through which its processes
+    coordinate reloads.
     """
     edition = ConfigRevision(resources.config, resources.policy_bytecode)
     return PreviousProgram(
@@ -60,14 +61,17 @@ def build_rollback_target(resources: SupervisorResources) -> PreviousProgram:
 
 
 def build_upgrade_state(
-    resources: SupervisorResources, family: ChildProcesses, reload_asked: bool
+    resources: SupervisorResources, children: ChildProcesses, is_reload_pending: bool
 ) -> UpgradeState:
     """Build the `UpgradeState` to hand over to the next program version."""
     files = {name: arena.descriptor for name, arena in mapped_files(resources.tables).items()}
-    events = {INBOXES: tuple(resources.inbox_eventfds), READERS: tuple(resources.reader_eventfds)}
+    events = {
+        INBOX_EVENTFDS_KEY: tuple(resources.inbox_eventfds),
+        READER_EVENTFDS_KEY: tuple(resources.reader_eventfds),
+    }
     for name, mailbox in (
-        (LOOKUPS, resources.lookups_mailbox),
-        (CLUSTERER_MAILBOX, resources.clusterer_mailbox),
+        (LOOKUPS_MAILBOX_KEY, resources.lookups_mailbox),
+        (CLUSTERER_MAILBOX_KEY, resources.clusterer_mailbox),
     ):
         if mailbox is not None:
             files[name], eventfd = mailbox.fds
@@ -86,13 +90,13 @@ def build_upgrade_state(
         before=resources.program_history.rollback_target or build_rollback_target(resources),
         own=None,
         failed="",
-        reload_asked=reload_asked,
+        reload_asked=is_reload_pending,
         settings=restart_only_settings(resources.config),
         counters=BASELINE_COUNTERS,
         edition=resources.revision_board.committed_revision_number,
         nice=resources.child_nice_value,
         lock=resources.lock_fd,
-        files={**files, LEVELS: log_output.log_levels.fd},
+        files={**files, LOG_LEVELS_FD_KEY: log_output.log_levels.fd},
         sockets={str(each): tuple(group.fds) for each, group in resources.socket_groups.items()},
         events=events,
         pipes={
@@ -100,8 +104,8 @@ def build_upgrade_state(
             "life": resources.liveness_pipe,
             "ready": resources.readiness_pipe,
         },
-        children=tuple(map(SavedChild.model_validate, family.slots)),
-        generations=tuple(map(SavedGeneration.model_validate, family.generations)),
+        children=tuple(map(SavedChild.model_validate, children.slots)),
+        generations=tuple(map(SavedGeneration.model_validate, children.generations)),
         backlog=log_output.sink.backlog.decode("latin-1"),
         streams={} if streams is None else streams.listener_descriptors(),
     )
@@ -117,7 +121,7 @@ def adopt_inherited_resources(
     handover.check_compatibility()
     if differences := restart_required_errors(handover.settings, config):
         raise SipherdError(f"{config.path}: {'; '.join(differences)}")
-    log_output = _log_output(config, handover)
+    log_output = _adopt_log_output(config, handover)
     log = log_output.create_supervisor_log()
     board, script = _adopt_revision(config, handover)
     return SupervisorResources(
@@ -125,12 +129,12 @@ def adopt_inherited_resources(
         log_output=log_output,
         log=log,
         lock_fd=handover.lock,
-        socket_groups=_groups(handover),
-        inbox_eventfds=list(handover.events[INBOXES]),
-        lookups_mailbox=_mailbox(handover, LOOKUPS),
-        clusterer_mailbox=_mailbox(handover, CLUSTERER_MAILBOX),
-        stream_tables=_streams(config, handover),
-        reader_eventfds=list(handover.events[READERS]),
+        socket_groups=_adopt_socket_groups(handover),
+        inbox_eventfds=list(handover.events[INBOX_EVENTFDS_KEY]),
+        lookups_mailbox=_adopt_mailbox(handover, LOOKUPS_MAILBOX_KEY),
+        clusterer_mailbox=_adopt_mailbox(handover, CLUSTERER_MAILBOX_KEY),
+        stream_tables=_adopt_stream_tables(config, handover),
+        reader_eventfds=list(handover.events[READER_EVENTFDS_KEY]),
         tables=inherit_tables(handover.files, SharedFileOpenContext(folder, config, log)),
         secret=load_or_create_node_secret(config),
         liveness_pipe=handover.pipes["life"],
@@ -144,11 +148,10 @@ def adopt_inherited_resources(
 
 
 def _adopt_revision(config: Config, handover: UpgradeState) -> tuple[ConfigRevisionBoard, bytes]:
-    """Set up the reload state of a program that has taken over by upgrade or rollback.
+    """Return the reload coordination memory and the compiled policy after an upgrade or rollback.
 
-    Return the shared memory that coordinates its configuration reloads, and the compiled policy.
-    Each program version has its own such memory, so the children of the other version are not
-    affected.
+    Each program version has its own `ConfigRevisionBoard`, so a reload does not affect the children
+    that still run the other version.
     """
     if handover.own is not None:
         return ConfigRevisionBoard(fd=handover.own.area), decode_saved_config_revision(
@@ -156,34 +159,34 @@ def _adopt_revision(config: Config, handover: UpgradeState) -> tuple[ConfigRevis
         ).policy_bytecode
     board = ConfigRevisionBoard(first=handover.edition + 1)
     if handover.before is not None:
-        looked_at = ConfigRevisionBoard(fd=handover.before.area)
+        previous_board = ConfigRevisionBoard(fd=handover.before.area)
         # some old children run on for long, with their current revision
         for child in handover.children:
-            board.set_active_revision(child.row, looked_at.get_active_revision(child.row))
+            board.set_active_revision(child.row, previous_board.get_active_revision(child.row))
     return board, compile_script(config.routing.script)
 
 
-def decode_saved_config_revision(image: PreviousProgram) -> ConfigRevision:
+def decode_saved_config_revision(program: PreviousProgram) -> ConfigRevision:
     """Decode the configuration and policy that a program version saved before an upgrade.
 
     Only that same version can decode them, so this is used after a rollback.
     """
-    return ConfigRevision.from_bytes(base64.b64decode(image.edition))
+    return ConfigRevision.from_bytes(base64.b64decode(program.edition))
 
 
-def _log_output(config: Config, handover: UpgradeState) -> LogOutput:
-    page = SharedLogLevels(fd=handover.files[LEVELS])
+def _adopt_log_output(config: Config, handover: UpgradeState) -> LogOutput:
+    page = SharedLogLevels(fd=handover.files[LOG_LEVELS_FD_KEY])
     sink = LogSink(config.log.file, handover.backlog.encode("latin-1"))
     return LogOutput(page, LogPipe(handover.pipes["log"]), sink, config.log.format == "json")
 
 
-def _mailbox(handover: UpgradeState, name: str) -> Mailbox | None:
+def _adopt_mailbox(handover: UpgradeState, name: str) -> Mailbox | None:
     if name not in handover.files:
         return None
     return Mailbox.from_inherited_fds((handover.files[name], *handover.events[name]), name)
 
 
-def _streams(config: Config, handover: UpgradeState) -> StreamTables | None:
+def _adopt_stream_tables(config: Config, handover: UpgradeState) -> StreamTables | None:
     """Take over the previous version's listeners and shared tables for TCP, TLS and WebSocket.
 
     If the previous version had none, create them from the configuration.
@@ -195,7 +198,7 @@ def _streams(config: Config, handover: UpgradeState) -> StreamTables | None:
     )
 
 
-def _groups(handover: UpgradeState) -> dict[Endpoint, ReuseportSocketGroup]:
+def _adopt_socket_groups(handover: UpgradeState) -> dict[Endpoint, ReuseportSocketGroup]:
     named = {parse_endpoint(name): fds for name, fds in handover.sockets.items()}
     return {
         endpoint: adopt_inherited_socket_group(endpoint, fds) for endpoint, fds in named.items()
@@ -208,29 +211,31 @@ def adopt_inherited_children(handover: UpgradeState, specs: Sequence[ChildSpec])
     Records are added for the kinds of process that are new in this version.
     """
     kinds = {spec.role: spec for spec in specs}
-    if unknown := {place.role for place in handover.children} - kinds.keys():
+    if unknown := {child.role for child in handover.children} - kinds.keys():
         raise SipherdError(
             f"this version has no {unknown.pop()} process: restart the server instead"
         )
-    slots = [_slot(place, kinds[place.role]) for place in handover.children]
+    slots = [_restore_child_slot(child, kinds[child.role]) for child in handover.children]
     row = max(slot.row for slot in slots if not slot.generation)
     known = {slot.spec.role for slot in slots}
     added = [
         (spec, index) for spec in specs if spec.role not in known for index in range(spec.count)
     ]
-    for further, (spec, index) in enumerate(added, row + 1):
+    for new_row, (spec, index) in enumerate(added, row + 1):
         # A failure here rolls back the upgrade (upgrade.py) instead of stopping the server.
-        slots.append(ChildSlot(spec, index, further, ever_up=True, respawn_at=0.0))
-    return ChildProcesses(slots, [_generation(crew, slots) for crew in handover.generations])
+        slots.append(ChildSlot(spec, index, new_row, ever_up=True, respawn_at=0.0))
+    return ChildProcesses(
+        slots, [_restore_generation(saved, slots) for saved in handover.generations]
+    )
 
 
-def _generation(crew: SavedGeneration, slots: Sequence[ChildSlot]) -> WorkerGeneration:
-    own = [slot for slot in slots if slot.generation == crew.number]
-    endpoints = tuple(map(parse_endpoint, crew.endpoints))
-    return WorkerGeneration(**{**dict(crew), "endpoints": endpoints}, slots=own)
+def _restore_generation(saved: SavedGeneration, slots: Sequence[ChildSlot]) -> WorkerGeneration:
+    own = [slot for slot in slots if slot.generation == saved.number]
+    endpoints = tuple(map(parse_endpoint, saved.endpoints))
+    return WorkerGeneration(**{**dict(saved), "endpoints": endpoints}, slots=own)
 
 
-def _slot(place: SavedChild, spec: ChildSpec) -> ChildSlot:
-    known = {**dict(place), "failures": deque(place.failures, maxlen=64)}
+def _restore_child_slot(saved: SavedChild, spec: ChildSpec) -> ChildSlot:
+    known = {**dict(saved), "failures": deque(saved.failures, maxlen=64)}
     del known["role"]
     return ChildSlot(spec, **known)

@@ -110,9 +110,9 @@ class SavedChild(UpgradeStateModel):
 
 
 class SavedGeneration(UpgradeStateModel):
-    """The fields of a worker `Generation` that are handed to the new program in a live upgrade.
+    """The fields of a `WorkerGeneration` that are handed to the new program in a live upgrade.
 
-    Its workers are the saved children whose `generation` equals its `number`.
+    Its workers are the `SavedChild` entries whose `generation` equals this object's `number`.
     """
 
     number: int
@@ -189,12 +189,12 @@ class UpgradeState(UpgradeStateModel):
             raise SipherdError("the upgrade state lists a file descriptor twice")
         for kind, fds in kinds.items():
             for fd in fds:
-                found = _kind_of(fd)
+                found = _fd_link_target(fd)
                 if not found.startswith(kind):
                     raise SipherdError(f"descriptor {fd} should be {kind} but is {found}")
 
 
-def _kind_of(fd: int) -> str:
+def _fd_link_target(fd: int) -> str:
     try:
         return os.readlink(f"/proc/self/fd/{fd}")
     except OSError:
@@ -261,25 +261,27 @@ def accept_upgrade_state(handover: UpgradeState, environment: MutableMapping[str
             os.set_inheritable(fd, False)
 
 
-def build_rollback_state(state: UpgradeState, came: UpgradeState, reason: str) -> UpgradeState:
+def build_rollback_state(
+    state: UpgradeState, received_state: UpgradeState, reason: str
+) -> UpgradeState:
     """Build the state to hand back to the previous program version when an upgrade has failed.
 
-    `came` is the state that was received from that version. The result contains only what it knows:
-    its own settings and counters, and its kinds of child process and eventfd.
+    `received_state` came from the previous version. The result contains only what that version
+    supports: its settings and counters, and its kinds of child process and eventfd.
     """
-    before = came.before
+    before = received_state.before
     assert before is not None
-    roles = {child.role for child in came.children}
+    roles = {child.role for child in received_state.children}
     return state.model_copy(
         update={
             "image": before.number,
             "before": None,
             "own": before,
             "failed": reason,
-            "settings": came.settings,
-            "counters": came.counters,
-            "events": {name: state.events[name] for name in came.events},
-            "streams": state.streams if came.streams else {},
+            "settings": received_state.settings,
+            "counters": received_state.counters,
+            "events": {name: state.events[name] for name in received_state.events},
+            "streams": state.streams if received_state.streams else {},
             "children": tuple(child for child in state.children if child.role in roles),
         }
     )

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 # one pipe buffer; a process that writes more blocks until its timeout
 MAX_OUTPUT_BYTES: Final = 65_536
 
-NO_MEMORY: Final = os.EX_OSERR  # exit status when there is no memory even for an error message
+EXIT_OUT_OF_MEMORY: Final = (
+    os.EX_OSERR
+)  # exit status when there is no memory even for an error message
 
 
 class ValidationProcess:
@@ -35,37 +37,37 @@ class ValidationProcess:
         self._exit: ProcessExit | None = None
 
     def run(
-        self, work: Callable[[int], int], limit_s: float, gentle_s: float = 0.0
+        self, work: Callable[[int], int], limit_s: float, idle_priority_s: float = 0.0
     ) -> Steps[tuple[ProcessExit, list[str]]]:
         """Run `work` in a forked process; return its exit status and the lines it wrote.
 
-        The process may run at idle priority for `gentle_s`. After `limit_s` it is killed and
+        The process may run at idle priority for `idle_priority_s`. After `limit_s` it is killed and
         `SipherdError` is raised.
         """
-        said, write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
+        output_fd, write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
-            self._begin(work, write)
-            if gentle_s and not (yield WaitUntil(self._has_exited, gentle_s)):
+            self._fork(work, write)
+            if idle_priority_s and not (yield WaitUntil(self._has_exited, idle_priority_s)):
                 self.system.restore_normal_priority(self._pid)
-            if not (yield WaitUntil(self._has_exited, limit_s - gentle_s)):
+            if not (yield WaitUntil(self._has_exited, limit_s - idle_priority_s)):
                 self.kill()
                 yield WaitUntil(self._has_exited)
                 raise SipherdError(f"validation timed out after {limit_s:.0f} s")
             assert self._exit is not None
-            return self._exit, _lines(said)
+            return self._exit, _read_output_lines(output_fd)
         finally:
             self._pid = 0
-            os.close(said)
+            os.close(output_fd)
 
-    def _begin(self, work: Callable[[int], int], write: int) -> None:
+    def _fork(self, work: Callable[[int], int], report_fd: int) -> None:
         self._exit = None
         try:
-            self._pid = self.system.fork(partial(run_validation, work, write))
+            self._pid = self.system.fork(partial(run_validation, work, report_fd))
         except SYSTEM_ERRORS as error:
             reason = f"cannot fork the validation process: {describe_error(error)}"
             raise SipherdError(reason) from None
         finally:
-            os.close(write)
+            os.close(report_fd)
 
     def _has_exited(self) -> bool:
         return self._exit is not None
@@ -81,20 +83,20 @@ class ValidationProcess:
             self.system.kill(self._pid, signal.SIGKILL)
 
 
-def _lines(said: int) -> list[str]:
+def _read_output_lines(output_fd: int) -> list[str]:
     """Read the validation process's output from the pipe and return the non-empty lines."""
     try:
-        text = os.read(said, MAX_OUTPUT_BYTES).decode(errors="replace")
+        text = os.read(output_fd, MAX_OUTPUT_BYTES).decode(errors="replace")
     except BlockingIOError:
         return []
     return [line.strip() for line in text.split("\n") if line.strip()]
 
 
-def run_validation(work: Callable[[int], int], write: int) -> int:
+def run_validation(work: Callable[[int], int], report_fd: int) -> int:
     """Run `work` in the newly forked validation process and return its exit status."""
     try:
-        os.set_blocking(write, True)
+        os.set_blocking(report_fd, True)
         signals.init_child_signals()
-        return work(write)
+        return work(report_fd)
     except MemoryError:
-        return NO_MEMORY
+        return EXIT_OUT_OF_MEMORY

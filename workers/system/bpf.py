@@ -17,13 +17,13 @@ SO_ATTACH_REUSEPORT_CBPF: Final = 51  # program that picks a socket of the SO_RE
 LOAD_LENGTH: Final = 0x80
 LOAD: Final = 0x20  # four bytes of the packet
 LOAD_AT_INDEX: Final = 0x40
-LOAD_CELL: Final = 0x60
-LOAD_NUMBER: Final = 0x00
+LOAD_SCRATCH: Final = 0x60
+LOAD_IMMEDIATE: Final = 0x00
 STORE: Final = 0x02
 SET_INDEX: Final = 0x01
 LOAD_INDEX: Final = 0x61  # from a cell
 STORE_INDEX: Final = 0x03
-TO_INDEX: Final = 0x07
+COPY_TO_INDEX: Final = 0x07
 ADD_INDEX: Final = 0x0C
 SUBTRACT_INDEX: Final = 0x1C
 XOR_INDEX: Final = 0xAC
@@ -36,7 +36,7 @@ JUMP_IF_EQUAL: Final = 0x15
 JUMP_IF_ABOVE: Final = 0x25
 JUMP_IF_AT_LEAST: Final = 0x35
 RETURN: Final = 0x06
-RETURN_RESULT: Final = 0x16
+RETURN_ACCUMULATOR: Final = 0x16
 
 Instruction = tuple[int, int, int, int]  # code, jump if true, jump if false, operand
 

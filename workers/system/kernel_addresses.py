@@ -15,7 +15,7 @@ from typing import Final
 
 # linux/netlink.h, linux/rtnetlink.h, linux/if_addr.h, linux/if.h
 NETLINK_ROUTE: Final = 0
-GROUPS: Final = 0x1 | 0x10 | 0x100  # RTMGRP_LINK, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR
+RTNETLINK_GROUPS: Final = 0x1 | 0x10 | 0x100  # RTMGRP_LINK, RTMGRP_IPV4_IFADDR, RTMGRP_IPV6_IFADDR
 NLMSG_ERROR: Final = 2
 NLMSG_DONE: Final = 3
 NLM_F_REQUEST: Final = 0x1
@@ -30,17 +30,17 @@ RTM_GETADDR: Final = 22
 IFA_ADDRESS: Final = 1
 IFA_LOCAL: Final = 2
 IFA_FLAGS: Final = 8
-UNUSABLE: Final = 0x08 | 0x40  # IFA_F_DADFAILED, IFA_F_TENTATIVE
+UNUSABLE_ADDRESS_FLAGS: Final = 0x08 | 0x40  # IFA_F_DADFAILED, IFA_F_TENTATIVE
 UP_AND_RUNNING: Final = 0x1 | 0x40  # IFF_UP, IFF_RUNNING
 
-_HEADER: Final = struct.Struct("=IHHII")  # length, type, flags, sequence, port
+_NLMSGHDR: Final = struct.Struct("=IHHII")  # length, type, flags, sequence, port
 _IFADDRMSG: Final = struct.Struct("=BBBBI")  # family, prefix, flags, scope, interface
 _IFINFOMSG: Final = struct.Struct("=BBHiII")  # family, -, type, interface, flags, changed
-_ATTRIBUTE: Final = struct.Struct("=HH")  # length, type
-_DUMPS: Final = (RTM_GETLINK, RTM_GETADDR)
-BUFFER: Final = 65_536
+_RTATTR: Final = struct.Struct("=HH")  # length, type
+_DUMP_REQUEST_TYPES: Final = (RTM_GETLINK, RTM_GETADDR)
+RECEIVE_BUFFER_BYTES: Final = 65_536
 MAX_MESSAGES_PER_READ: Final = 64  # maximum read per loop iteration
-BACKLOG: Final = 10_000  # maximum number of messages discarded before a dump
+MAX_DISCARDED_MESSAGES: Final = 10_000  # maximum number of messages discarded before a dump
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -50,12 +50,12 @@ class LocalAddressTable:
     """Local addresses and link states, built from netlink messages; performs no I/O."""
 
     def __init__(self) -> None:
-        self._links: dict[int, bool] = {}  # interface: is it up and running
+        self._is_link_up: dict[int, bool] = {}  # interface: is it up and running
         # By interface. It may have an address several times, each with another prefix.
         self._addresses: dict[int, dict[Address, set[int]]] = {}
-        self._waiting: list[int] = []  # pending dumps, the current one first
+        self._pending_dumps: list[int] = []  # pending dumps, the current one first
         self._sequence = 0
-        self._interrupted = False
+        self._is_dump_interrupted = False
         self.has_failed = False  # the dump failed and must be requested again
 
     def start_dump(self) -> None:
@@ -63,11 +63,11 @@ class LocalAddressTable:
 
         The caller must then send the netlink request that `build_dump_request()` returns.
         """
-        self._links.clear()
+        self._is_link_up.clear()
         self._addresses.clear()
-        self._waiting = list(_DUMPS)
+        self._pending_dumps = list(_DUMP_REQUEST_TYPES)
         self._sequence += 1
-        self._interrupted = self.has_failed = False
+        self._is_dump_interrupted = self.has_failed = False
 
     @property
     def is_complete(self) -> bool:
@@ -75,19 +75,19 @@ class LocalAddressTable:
 
         Until then, addresses may be missing from the table.
         """
-        return self._sequence > 0 and not self._waiting
+        return self._sequence > 0 and not self._pending_dumps
 
     def build_dump_request(self) -> bytes:
         """Build the next netlink request for the kernel's list of interfaces or addresses."""
         body = _IFINFOMSG.pack(0, 0, 0, 0, 0, 0)
-        length = _HEADER.size + len(body)
+        length = _NLMSGHDR.size + len(body)
         flags = NLM_F_REQUEST | NLM_F_DUMP
-        return _HEADER.pack(length, self._waiting[0], flags, self._sequence, 0) + body
+        return _NLMSGHDR.pack(length, self._pending_dumps[0], flags, self._sequence, 0) + body
 
     def has_address(self, address: Address) -> bool:
         """Return True if an address is usable on this machine."""
         return any(
-            address in addresses and self._links.get(interface, False)
+            address in addresses and self._is_link_up.get(interface, False)
             for interface, addresses in self._addresses.items()
         )
 
@@ -112,27 +112,27 @@ class LocalAddressTable:
         """
         asks = False
         at = 0
-        while at + _HEADER.size <= len(data):
-            length, kind, flags, sequence, _ = _HEADER.unpack_from(data, at)
-            if not _HEADER.size <= length <= len(data) - at:
+        while at + _NLMSGHDR.size <= len(data):
+            length, kind, flags, sequence, _ = _NLMSGHDR.unpack_from(data, at)
+            if not _NLMSGHDR.size <= length <= len(data) - at:
                 break
-            if self._waiting and sequence == self._sequence:
-                self._interrupted |= bool(flags & NLM_F_DUMP_INTR)
-                asks |= kind in (NLMSG_DONE, NLMSG_ERROR) and self._next_dump(kind)
-            self._apply_message(kind, data[at + _HEADER.size : at + length])
+            if self._pending_dumps and sequence == self._sequence:
+                self._is_dump_interrupted |= bool(flags & NLM_F_DUMP_INTR)
+                asks |= kind in (NLMSG_DONE, NLMSG_ERROR) and self._on_dump_done(kind)
+            self._apply_message(kind, data[at + _NLMSGHDR.size : at + length])
             at += _aligned(length)
         return asks
 
-    def _next_dump(self, kind: int) -> bool:
+    def _on_dump_done(self, kind: int) -> bool:
         """Handle the end of a netlink dump, the kernel's full listing of interfaces or addresses.
 
         Return True if the next listing must now be requested.
         """
-        if kind == NLMSG_ERROR or self._interrupted:
+        if kind == NLMSG_ERROR or self._is_dump_interrupted:
             self.has_failed = True
             return False
-        self._waiting.pop(0)
-        return bool(self._waiting)
+        self._pending_dumps.pop(0)
+        return bool(self._pending_dumps)
 
     def _apply_message(self, kind: int, body: bytes) -> None:
         if kind in (RTM_NEWLINK, RTM_DELLINK) and len(body) >= _IFINFOMSG.size:
@@ -140,24 +140,24 @@ class LocalAddressTable:
             if family == socket.AF_BRIDGE:  # describes a bridge port, not the interface itself
                 return
             if kind == RTM_DELLINK:
-                self._links.pop(interface, None)
+                self._is_link_up.pop(interface, None)
                 self._addresses.pop(interface, None)
             else:
-                self._links[interface] = flags & UP_AND_RUNNING == UP_AND_RUNNING
+                self._is_link_up[interface] = flags & UP_AND_RUNNING == UP_AND_RUNNING
         elif kind in (RTM_NEWADDR, RTM_DELADDR) and len(body) >= _IFADDRMSG.size:
             self._apply_address_message(kind == RTM_NEWADDR, body)
 
     def _apply_address_message(self, is_new: bool, body: bytes) -> None:
         family, prefix, flags, _, interface = _IFADDRMSG.unpack_from(body)
         values = dict(parse_netlink_attributes(body[_IFADDRMSG.size :]))
-        address = _address(family, values.get(IFA_LOCAL) or values.get(IFA_ADDRESS, b""))
+        address = _unpack_ip_address(family, values.get(IFA_LOCAL) or values.get(IFA_ADDRESS, b""))
         if address is None or prefix > address.max_prefixlen:
             return
         if len(values.get(IFA_FLAGS, b"")) == 4:
             (flags,) = struct.unpack("=I", values[IFA_FLAGS])
         there = self._addresses.setdefault(interface, {})
         others = there.pop(address, set()) - {prefix}
-        if is_new and not flags & UNUSABLE:
+        if is_new and not flags & UNUSABLE_ADDRESS_FLAGS:
             there[address] = {prefix, *others}
         elif others:
             there[address] = others
@@ -170,15 +170,15 @@ def _aligned(length: int) -> int:
 def parse_netlink_attributes(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the (type, value) attributes that follow a netlink message header."""
     at = 0
-    while at + _ATTRIBUTE.size <= len(data):
-        length, kind = _ATTRIBUTE.unpack_from(data, at)
-        if not _ATTRIBUTE.size <= length <= len(data) - at:
+    while at + _RTATTR.size <= len(data):
+        length, kind = _RTATTR.unpack_from(data, at)
+        if not _RTATTR.size <= length <= len(data) - at:
             return
-        yield kind, data[at + _ATTRIBUTE.size : at + length]
+        yield kind, data[at + _RTATTR.size : at + length]
         at += _aligned(length)
 
 
-def _address(family: int, packed: bytes) -> Address | None:
+def _unpack_ip_address(family: int, packed: bytes) -> Address | None:
     if family == socket.AF_INET and len(packed) == 4:
         return ipaddress.IPv4Address(packed)
     if family == socket.AF_INET6 and len(packed) == 16:
@@ -196,8 +196,8 @@ class NetlinkAddressWatcher:
         kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
         self.table = LocalAddressTable()
         self._socket = socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE)
-        self._socket.bind((0, GROUPS))
-        self._dump()
+        self._socket.bind((0, RTNETLINK_GROUPS))
+        self._request_dump()
 
     @property
     def fd(self) -> int:
@@ -207,7 +207,7 @@ class NetlinkAddressWatcher:
     def read_pending_messages(self) -> None:
         """Read pending netlink messages into the address table."""
         if self.table.has_failed:
-            self._dump()
+            self._request_dump()
         for _ in range(MAX_MESSAGES_PER_READ):
             try:
                 data, flags, port = self._receive()
@@ -216,12 +216,12 @@ class NetlinkAddressWatcher:
             except OSError as error:
                 if error.errno != errno.ENOBUFS:  # ENOBUFS: the socket buffer overflowed
                     raise
-                self._dump()
+                self._request_dump()
                 continue
             if port != 0:  # any process can send here; trust only the kernel
                 continue
             if flags & socket.MSG_TRUNC:
-                self._dump()
+                self._request_dump()
             elif self.table.feed_netlink_datagram(data):
                 self._socket.send(self.table.build_dump_request())
 
@@ -233,15 +233,15 @@ class NetlinkAddressWatcher:
                 return
 
     def _receive(self) -> tuple[bytes, int, int]:
-        data, _, flags, (port, _) = self._socket.recvmsg(BUFFER)
+        data, _, flags, (port, _) = self._socket.recvmsg(RECEIVE_BUFFER_BYTES)
         return data, flags, port
 
-    def _dump(self) -> None:
+    def _request_dump(self) -> None:
         """Ask the kernel for the full list of interfaces and addresses, to rebuild the table.
 
         Queued change notifications are discarded first, because some of them may have been lost.
         """
-        for _ in range(BACKLOG):
+        for _ in range(MAX_DISCARDED_MESSAGES):
             try:
                 self._receive()
             except BlockingIOError:

@@ -34,12 +34,15 @@ class MemoryTrimmer:
 
     def __init__(self, trim: Callable[[int], int] = _trim) -> None:
         self._trim = trim
-        self._highest = 0
+        self._peak_transactions = 0
 
-    def record_transaction_count(self, taken: int) -> None:
+    def record_transaction_count(self, transaction_count: int) -> None:
         """Record the current transaction count and trim if a flood is over; call every second."""
-        if taken > self._highest:
-            self._highest = taken
-        elif self._highest >= FLOOD_TRANSACTIONS and taken * FLOOD_END_DIVISOR < self._highest:
-            self._highest = taken
+        if transaction_count > self._peak_transactions:
+            self._peak_transactions = transaction_count
+        elif (
+            self._peak_transactions >= FLOOD_TRANSACTIONS
+            and transaction_count * FLOOD_END_DIVISOR < self._peak_transactions
+        ):
+            self._peak_transactions = transaction_count
             self._trim(0)

@@ -17,7 +17,7 @@ from types import ModuleType
 from typing import Final
 
 # environment equivalent of [workers] pure, for ./run while it compiles
-PURE: Final = "SIPHERD_PURE"
+PURE_PYTHON_ENV_VAR: Final = "SIPHERD_PURE"
 LAST_COMPILED_MODULE: Final = "proxy.sip.message"
 ROOT: Final = Path(__file__).resolve().parents[2]
 
@@ -54,4 +54,4 @@ def unset_pure_python_env_var() -> None:
     modules too.
     """
     if is_compiled():
-        os.environ.pop(PURE, None)
+        os.environ.pop(PURE_PYTHON_ENV_VAR, None)

@@ -14,9 +14,9 @@ from workers.settings.value_types import Endpoint
 from workers.system.kernel_sockets import IPV6_FREEBIND, create_freebind_socket, describe_bind_error
 
 BACKLOG: Final = 4_096
-KEEP_IDLE_S: Final = 120  # idle time before the kernel sends TCP keepalive probes
-KEEP_INTERVAL_S: Final = 30
-KEEP_COUNT: Final = 4
+TCP_KEEPALIVE_IDLE_S: Final = 120  # idle time before the kernel sends TCP keepalive probes
+TCP_KEEPALIVE_INTERVAL_S: Final = 30
+TCP_KEEPALIVE_PROBES: Final = 4
 DEFER_ACCEPT_S: Final = 1  # TCP_DEFER_ACCEPT: how long a silent client waits in the kernel
 USER_TIMEOUT_MS: Final = 30_000  # TCP_USER_TIMEOUT for unacknowledged data
 
@@ -109,7 +109,7 @@ def open_listening_socket(transport: int, endpoint: Endpoint) -> socket.socket:
 def _set_options(sock: socket.socket) -> None:
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEP_IDLE_S)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEP_INTERVAL_S)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, KEEP_COUNT)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, TCP_KEEPALIVE_IDLE_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, TCP_KEEPALIVE_INTERVAL_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, TCP_KEEPALIVE_PROBES)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, USER_TIMEOUT_MS)

@@ -13,7 +13,7 @@ from typing import Final
 
 NEXT: Final = "0.2.0"
 LAST: Final = "3722b72abb9e1cac051dffa4ab369ce73370a49f"  # the commit of the previous release
-SOURCES: Final = Path(__file__).resolve().parents[2]
+SOURCE_ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 def git_clone_version(clone: Path) -> str:
@@ -34,12 +34,12 @@ def git_clone_version(clone: Path) -> str:
     return ""
 
 
-def _installed() -> str:
+def _installed_package_version() -> str:
     try:
         return version("sipherd")
     except PackageNotFoundError:
         return "not installed"
 
 
-VERSION: Final = git_clone_version(SOURCES) or _installed()
-FOLDER: Final = sys.prefix if SOURCES.is_relative_to(sys.prefix) else str(SOURCES)
+VERSION: Final = git_clone_version(SOURCE_ROOT) or _installed_package_version()
+FOLDER: Final = sys.prefix if SOURCE_ROOT.is_relative_to(sys.prefix) else str(SOURCE_ROOT)

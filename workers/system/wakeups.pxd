@@ -13,5 +13,5 @@ cdef class ChangeRingReaders:
     cpdef wake(self)
 
 @cython.locals(inbox=Inbox, sleep=uint32_t)
-cpdef wake_inbox_owners(dict sleepers, list eventfds)
+cpdef wake_inbox_owners(dict idle_inboxes, list eventfds)
 cpdef signal_eventfd(object eventfd)

@@ -29,9 +29,9 @@ class ChangeRingReaders:
 
         Do nothing unless this process has written to the ring since the previous wake-up.
         """
-        if self.changes.last_appended == self.told:
+        if self.changes.last_appended_position == self.told:
             return
-        self.told = self.changes.last_appended
+        self.told = self.changes.last_appended_position
         for reader in range(len(self.eventfds)):
             if self.changes.is_reader_sleeping(reader):
                 signal_eventfd(self.eventfds[reader])
@@ -57,17 +57,17 @@ class WakeupListener:
         self._poll.poll(0)
 
 
-def wake_inbox_owners(sleepers: dict[int, Inbox], eventfds: list[int]) -> None:
+def wake_inbox_owners(idle_inboxes: dict[int, Inbox], eventfds: list[int]) -> None:
     """Wake the idle processes for which messages have been queued.
 
-    The first argument maps each such process's index to its inbox. It is cleared afterwards.
+    `idle_inboxes` maps the index of each such process to its inbox, and is cleared afterwards.
     """
-    for place, inbox in sleepers.items():
+    for place, inbox in idle_inboxes.items():
         sleep = inbox.wakeup_request_id()
         if sleep:
             signal_eventfd(eventfds[place])
             inbox.mark_wakeup_sent(sleep)
-    sleepers.clear()
+    idle_inboxes.clear()
 
 
 def signal_eventfd(eventfd: int) -> None:

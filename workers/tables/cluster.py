@@ -17,10 +17,12 @@ from workers.tables.opening import (
 
 CLUSTER_STATE_FILE: Final = "cluster.state"
 CLUSTER_STATUS_FILE: Final = "cluster.status"
-STATUS_BYTES: Final = 1 << 20  # enough for all peers of all clusters; unused space costs nothing
+CLUSTER_STATUS_BYTES: Final = (
+    1 << 20
+)  # enough for all peers of all clusters; unused space costs nothing
 
 
-def _open_cluster_page(opening: SharedFileOpenContext) -> SharedClusterState | None:
+def _open_cluster_state(opening: SharedFileOpenContext) -> SharedClusterState | None:
     """Create the shared memory file for the node's cluster state, or None if clustering is off.
 
     All sharing tags start in backup state.
@@ -36,7 +38,7 @@ def _open_cluster_page(opening: SharedFileOpenContext) -> SharedClusterState | N
     )
 
 
-def inherit_cluster_page(arena: Arena, config: Config) -> SharedClusterState:
+def inherit_cluster_state(arena: Arena, config: Config) -> SharedClusterState:
     """Return the shared cluster state from a memory mapping inherited in an in-place upgrade."""
     cluster = config.cluster
     return SharedClusterState.from_arena(
@@ -48,11 +50,13 @@ def _open_cluster_status(opening: SharedFileOpenContext) -> SharedByteString | N
     """Create the shared file for the clusterer's status report; None if clustering is off."""
     if not opening.config.cluster.is_clustering_enabled:
         return None
-    return SharedByteString.create(opening.delete_and_get_path(CLUSTER_STATUS_FILE), STATUS_BYTES)
+    return SharedByteString.create(
+        opening.delete_and_get_path(CLUSTER_STATUS_FILE), CLUSTER_STATUS_BYTES
+    )
 
 
 FILES: Final = (
-    SharedFileSpec("cluster", CLUSTER_STATE_FILE, _open_cluster_page, inherit_cluster_page),
+    SharedFileSpec("cluster", CLUSTER_STATE_FILE, _open_cluster_state, inherit_cluster_state),
     SharedFileSpec(
         "cluster_status",
         CLUSTER_STATUS_FILE,

@@ -34,7 +34,7 @@ from workers.tables.persistent import open_persistent_table
 
 DIALOGS_FILE: Final = "dialogs.table"
 PROFILES_FILE: Final = "profiles.table"
-SCAN_BATCH: Final = 1_000
+SCAN_BATCH_SIZE: Final = 1_000
 
 
 def dialog_intervals(settings: DialogSettings) -> DialogTimerSettings:
@@ -53,7 +53,7 @@ def _open_dialogs(opening: SharedFileOpenContext) -> DialogTable | None:
     if not settings.enabled:
         return None
     table = open_persistent_table(
-        opening, DIALOGS_FILE, DialogTable, settings.capacity, _dialog_units
+        opening, DIALOGS_FILE, DialogTable, settings.capacity, _packed_dialog_counts
     )
     table.begin_id_epoch(int(time.time()))
     table.set_hash_size(opensips_hash_size(settings))
@@ -66,10 +66,10 @@ def opensips_hash_size(settings: DialogSettings) -> int:
     return 1 << settings.hash_size.bit_length() - 1
 
 
-def _dialog_units(payload: bytes) -> int:
-    """Return what a stored dialog adds to the table's counts of early and active dialogs.
+def _packed_dialog_counts(payload: bytes) -> int:
+    """Return whether a serialized dialog counts as early or active, packed into one integer.
 
-    Both counts are packed into one integer.
+    The dialog table sums these integers to count its early and active dialogs.
     """
     return dialog_gauge_weight(payload[AT_STATE])
 
@@ -107,7 +107,7 @@ def _open_profiles(opening: SharedFileOpenContext) -> ProfileTable | None:
 def _rebuild_profiles(profiles: ProfileTable, declared: DialogProfiles, table: DialogTable) -> int:
     """Add every live dialog to its profiles; return the number of memberships."""
     joined, now = 0, int(time.time())
-    for records in iter_batches(table.scan, SCAN_BATCH):
+    for records in iter_batches(table.scan, SCAN_BATCH_SIZE):
         for key, payload in records:
             try:
                 record = decode(key, payload)

@@ -13,15 +13,15 @@ from workers.tables.opening import declare_transient_file
 from workers.tables.persistent import declare_persistent_file
 
 
-def _destination_units(body: bytes) -> int:
-    """Return what a gateway state record adds to its table's count: 1, or 0 if it was deleted."""
+def _count_gateway_state(body: bytes) -> int:
+    """Return 1 for a serialized gateway state, or 0 if the record marks a deleted one."""
     return int(extract_record_payload(body) is not None)
 
 
 FILES: Final = (
     declare_persistent_file(
         *("destinations", "destinations.table", DestinationTable, bounds.MAX_DESTINATIONS),
-        *(_destination_units, table_ids.DESTINATIONS),
+        *(_count_gateway_state, table_ids.DESTINATIONS),
     ),
     declare_transient_file("gateways", "gateways.table", GatewayTable, bounds.MAX_GATEWAYS),
 )

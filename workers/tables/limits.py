@@ -20,11 +20,12 @@ from workers.tables.opening import (
 )
 
 PIPES_FILE: Final = "limits.table"
-SOURCES_FILE: Final = "sources.table"
-UNLIMITED_DENSITY: Final = 0xFFFF_FFFF  # a request count that is never reached in one time unit
+FLOOD_SOURCES_FILE: Final = "sources.table"
+# a request count that is never reached in one time unit
+UNLIMITED_REQUEST_COUNT: Final = 0xFFFF_FFFF
 
 
-def _open_pipes(opening: SharedFileOpenContext) -> RateLimitTable:
+def _open_rate_limit_table(opening: SharedFileOpenContext) -> RateLimitTable:
     """Create the rate limit table with the pipes declared in the configuration."""
     settings = opening.config.ratelimit
     path, timing = opening.delete_and_get_path(PIPES_FILE), build_pipe_timing(settings)
@@ -53,23 +54,28 @@ def create_configured_pipes(pipes: RateLimitTable, config: Config) -> None:
         pipe_view.declare_pipe(pipes, pipe.name.encode(), pipe.limit, algorithm, 0)
 
 
-def _open_sources(opening: SharedFileOpenContext) -> FloodSourceTable | None:
+def _open_flood_source_table(opening: SharedFileOpenContext) -> FloodSourceTable | None:
     """Create the flood guard's source table; return None if bans are not used."""
     settings = opening.config.flood
     if not settings.can_ban:
         return None
     return FloodSourceTable.create(
-        opening.delete_and_get_path(SOURCES_FILE),
+        opening.delete_and_get_path(FLOOD_SOURCES_FILE),
         settings.capacity,
         unit=settings.sampling_time_unit * 1_000,
-        density=settings.reqs_density_per_unit if settings.enabled else UNLIMITED_DENSITY,
+        density=settings.reqs_density_per_unit if settings.enabled else UNLIMITED_REQUEST_COUNT,
         seed=secrets.randbits(63),
     )
 
 
 FILES: Final = (
-    SharedFileSpec("pipes", PIPES_FILE, _open_pipes, make_inherited_table_wrapper(RateLimitTable)),
     SharedFileSpec(
-        "sources", SOURCES_FILE, _open_sources, make_inherited_table_wrapper(FloodSourceTable)
+        "pipes", PIPES_FILE, _open_rate_limit_table, make_inherited_table_wrapper(RateLimitTable)
+    ),
+    SharedFileSpec(
+        "sources",
+        FLOOD_SOURCES_FILE,
+        _open_flood_source_table,
+        make_inherited_table_wrapper(FloodSourceTable),
     ),
 )

@@ -13,11 +13,11 @@ from workers.tables.persistent import declare_persistent_file
 LOCATION_FILE: Final = "location.table"
 SLOTS_PER_STORED_REQUEST: Final = 4  # a stored request needs the space of this many registrations
 DEFAULT_STORED_CALLS: Final = 2_500  # ringing calls stored for worker recovery if push is not used
-PRIVATE_RECORDS: Final = 4_096
+PRIVATE_TABLE_CAPACITY: Final = 4_096
 
 
-def _location_units(payload: bytes) -> int:
-    """Return what a stored location record adds to the table's count of registered contacts."""
+def _count_contacts(payload: bytes) -> int:
+    """Return the number of registered contacts in the serialized record of an AoR."""
     return location_gauge_weight(payload, binding_count(payload))
 
 
@@ -25,7 +25,7 @@ def create_private_location(config: Config, name: str) -> LocationTable:
     """Create a small process-private location table for records fetched from a database."""
     path = config.node.runtime_dir / f"{name}.private"
     path.unlink(missing_ok=True)
-    table = LocationTable.create(str(path), PRIVATE_RECORDS, bytes_per_record=2_048)
+    table = LocationTable.create(str(path), PRIVATE_TABLE_CAPACITY, bytes_per_record=2_048)
     path.unlink()
     return table
 
@@ -36,10 +36,10 @@ def _subscription_capacity(config: Config) -> int:
 
 
 def _stored_request_capacity(config: Config) -> int:
-    """Return the capacity of the table that stores requests while they wait for a phone.
+    """Return the capacity of the shared table of pending SIP requests.
 
-    They are stored while a push notification wakes the phone, and so that ringing calls survive a
-    worker crash.
+    A request is stored there while a push notification wakes the phone, and while a call rings, so
+    that the call survives a worker crash.
     """
     return SLOTS_PER_STORED_REQUEST * (
         config.push.calls if config.push.supported_providers else DEFAULT_STORED_CALLS
@@ -49,11 +49,11 @@ def _stored_request_capacity(config: Config) -> int:
 FILES: Final = (
     declare_persistent_file(
         *("location", LOCATION_FILE, LocationTable, lambda config: config.location.capacity),
-        *(_location_units, table_ids.LOCATION),
+        *(_count_contacts, table_ids.LOCATION),
     ),
     declare_persistent_file(
         *("subscriptions", "subscriptions.table", LocationTable, _subscription_capacity),
-        *(_location_units, table_ids.SUBSCRIPTIONS),
+        *(_count_contacts, table_ids.SUBSCRIPTIONS),
     ),
     declare_persistent_file(
         *(
@@ -61,7 +61,7 @@ FILES: Final = (
             "waking.table",
             LocationTable,
             _stored_request_capacity,
-            _location_units,
+            _count_contacts,
             table_ids.WAKING,
         ),
     ),

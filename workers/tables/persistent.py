@@ -20,50 +20,54 @@ from workers.tables.opening import (
     make_inherited_table_wrapper,
 )
 
-MAX_BAD_FILES: Final = 3
-COPY_BATCH: Final = 1_000
+MAX_QUARANTINED_FILES: Final = 3
+COPY_BATCH_SIZE: Final = 1_000
 File = TypeVar("File")
 TableType = TypeVar("TableType", bound=FileTable)
-UnitsFunction = Callable[[bytes], int]  # returns the units that a record adds to its table
+RecordCountFunction = Callable[[bytes], int]  # returns the units that a record adds to its table
 
 
 def declare_persistent_file(
     field: str,
     name: str,
-    kind: type[TableType],
-    room: int | Callable[[Config], int],
-    units: UnitsFunction,
-    notes: int,
+    table_class: type[TableType],
+    capacity: int | Callable[[Config], int],
+    count_record: RecordCountFunction,
+    change_table_id: int,
 ) -> SharedFileSpec:
-    """Declare a table that survives a restart; `room` is its capacity, and 0 disables it."""
+    """Declare a shared table that survives a restart; a `table_capacity` of 0 disables it."""
 
     def opened(opening: SharedFileOpenContext) -> TableType | None:
-        capacity = room if isinstance(room, int) else room(opening.config)
-        return open_persistent_table(opening, name, kind, capacity, units) if capacity else None
+        table_capacity = capacity if isinstance(capacity, int) else capacity(opening.config)
+        return (
+            open_persistent_table(opening, name, table_class, table_capacity, count_record)
+            if table_capacity
+            else None
+        )
 
     return SharedFileSpec(
         field,
         name,
         opened,
-        make_inherited_table_wrapper(kind),
+        make_inherited_table_wrapper(table_class),
         is_persistent=True,
-        change_table_id=notes,
+        change_table_id=change_table_id,
     )
 
 
 def open_persistent_table(
     opening: SharedFileOpenContext,
     name: str,
-    kind: type[TableType],
+    table_class: type[TableType],
     capacity: int,
-    units: UnitsFunction,
+    count_record: RecordCountFunction,
 ) -> TableType:
     """Open or create a shared table that survives a server restart.
 
-    The time since which the table has lost no records is kept if the file is intact, and is
-    otherwise set to now.
+    The table records since when its contents are complete. An intact file keeps that timestamp; a
+    new or damaged one gets the current time.
     """
-    table = open_and_resize_table(opening, name, kind, capacity, units)
+    table = open_and_resize_table(opening, name, table_class, capacity, count_record)
     init_complete_since(table, time.time())
     return table
 
@@ -71,17 +75,17 @@ def open_persistent_table(
 def open_and_resize_table(
     opening: SharedFileOpenContext,
     name: str,
-    kind: type[TableType],
+    table_class: type[TableType],
     capacity: int,
-    units: UnitsFunction,
+    count_record: RecordCountFunction,
 ) -> TableType:
     """Open a persistent table and resize it to `capacity`, unless its records would not fit."""
     path, log = opening.folder / name, opening.log
     table = attach_existing_file(
-        path, partial(kind.open_and_recover, boot_id=opening.boot_id), log.error
+        path, partial(table_class.open_and_recover, boot_id=opening.boot_id), log.error
     )
     if table is None:
-        return create_table_file(opening, kind, capacity, str(path))
+        return create_table_file(opening, table_class, capacity, str(path))
     loaded = table.recovery_result
     log.info("table attached", file=path, **({} if loaded is None else loaded._asdict()))
     if table.capacity == capacity:
@@ -90,32 +94,32 @@ def open_and_resize_table(
         reason, have = "more records than the new capacity", table.count
         log.warning("table not resized", reason=reason, file=path, have=have, want=capacity)
         return table
-    beside = Path(f"{path}.new")
-    beside.unlink(missing_ok=True)
-    larger = create_table_file(opening, kind, capacity, str(beside))
+    new_path = Path(f"{path}.new")
+    new_path.unlink(missing_ok=True)
+    resized = create_table_file(opening, table_class, capacity, str(new_path))
     try:
-        for records in iter_batches(table.scan, COPY_BATCH):
+        for records in iter_batches(table.scan, COPY_BATCH_SIZE):
             for key, payload in records:
-                larger.commit(key, 0, payload, table.expires_at(key), units(payload))
+                resized.commit(key, 0, payload, table.expires_at(key), count_record(payload))
     except TableFull:
-        larger.close()
-        beside.unlink()
+        resized.close()
+        new_path.unlink()
         reason, have = "the records are too large", table.count
         log.warning("table not resized", reason=reason, file=path, have=have, want=capacity)
         return table
-    copy_completeness_state(table, larger)
-    log.info("table resized", file=path, records=larger.count, capacity=capacity)
+    copy_completeness_state(table, resized)
+    log.info("table resized", file=path, records=resized.count, capacity=capacity)
     table.close()
-    beside.rename(path)
-    return larger
+    new_path.rename(path)
+    return resized
 
 
 def create_table_file(
-    opening: SharedFileOpenContext, kind: type[TableType], capacity: int, path: str
+    opening: SharedFileOpenContext, table_class: type[TableType], capacity: int, path: str
 ) -> TableType:
     """Create an empty table file with a random hash seed."""
     seed, now = secrets.randbits(63), int(time.time())
-    return kind.create(path, capacity, seed=seed, boot_id=opening.boot_id, created_at=now)
+    return table_class.create(path, capacity, seed=seed, boot_id=opening.boot_id, created_at=now)
 
 
 def attach_existing_file(
@@ -139,7 +143,7 @@ def attach_existing_file(
 
 def quarantine_file(path: Path) -> Path:
     """Rename a corrupt file to `.bad-1`, moving older ones to `.bad-2` and `.bad-3`."""
-    for number in range(MAX_BAD_FILES, 1, -1):
+    for number in range(MAX_QUARANTINED_FILES, 1, -1):
         older = Path(f"{path}.bad-{number - 1}")
         if older.exists():
             older.rename(f"{path}.bad-{number}")

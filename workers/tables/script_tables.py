@@ -21,7 +21,7 @@ from workers.tables.opening import SharedFileSpec
 from workers.tables.persistent import declare_persistent_file
 
 BANS_TABLE_NAME: Final = ""  # name of the flood guard's ban table
-SCAN_BATCH: Final = 1_000
+SCAN_BATCH_SIZE: Final = 1_000
 
 
 def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
@@ -38,7 +38,7 @@ def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
             script_table_file_name(name),
             ScriptRecordStore,
             each,
-            _script_record_units,
+            _count_script_record,
             table_ids.SCRIPTS,
         )
         for name, each in capacities.items()
@@ -57,12 +57,12 @@ def restore_bans(
     if sources is None:
         return
     trusted = TrustedNetworks(config.flood.trusted)
-    for records in iter_batches(scripts[BANS_TABLE_NAME].scan, SCAN_BATCH):
+    for records in iter_batches(scripts[BANS_TABLE_NAME].scan, SCAN_BATCH_SIZE):
         for name, body in records:
             times = time.time_ns() // 1_000_000, time.monotonic_ns() // 1_000_000
             apply_ban_record(sources, trusted, name, body, *times)
 
 
-def _script_record_units(body: bytes) -> int:
+def _count_script_record(body: bytes) -> int:
     """Return 1 if a stored script record has a value, or 0 if it is a tombstone."""
     return int(len(decode_or_empty(body).parts) > 0)

@@ -39,9 +39,9 @@ from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.shards import ShardTable
 from proxy.shm.sources import FloodSourceTable
 from proxy.shm.worker_table import MAX_WORKER_SLOTS, WorkerCommand, WorkerTable
-from workers.runtime.log_levels import ROWS
+from workers.runtime.log_levels import MAX_PROCESS_ROWS
 from workers.runtime.logs import Log
-from workers.runtime.reload_outcome import RELOADS
+from workers.runtime.reload_outcome import RELOAD_STATE_FILE
 from workers.settings.sections import Config
 from workers.tables import (
     cluster,
@@ -68,13 +68,15 @@ EVENTS_FILE: Final = "events.ring"
 PROCESSES_FILE: Final = "processes.table"
 
 
-def _open_processes(opening: SharedFileOpenContext) -> ProcessTable:
+def _open_process_table(opening: SharedFileOpenContext) -> ProcessTable:
     """Create the process table, which holds the supervisor's children and their counters."""
     path = opening.delete_and_get_path(PROCESSES_FILE)
-    return ProcessTable.create(path, ROWS, measures.TOTAL_COLUMNS, boot_id=opening.boot_id)
+    return ProcessTable.create(
+        path, MAX_PROCESS_ROWS, measures.TOTAL_COLUMNS, boot_id=opening.boot_id
+    )
 
 
-def _open_events(opening: SharedFileOpenContext) -> Inbox | None:
+def _open_event_queue(opening: SharedFileOpenContext) -> Inbox | None:
     """Open the shared queue of history and webhook events, keeping events from before a restart.
 
     Return None if both the history and the webhook are disabled.
@@ -97,7 +99,7 @@ FILES: Final[tuple[SharedFileSpec, ...]] = (
     *cluster.FILES,
     *gateways.FILES,
     SharedFileSpec(
-        "slots", PROCESSES_FILE, _open_processes, make_inherited_table_wrapper(ProcessTable)
+        "slots", PROCESSES_FILE, _open_process_table, make_inherited_table_wrapper(ProcessTable)
     ),
     declare_transient_file("places", "workers.table", WorkerTable),
     declare_transient_file("shards", "shards.table", ShardTable, 1),
@@ -107,12 +109,16 @@ FILES: Final[tuple[SharedFileSpec, ...]] = (
     declare_transient_file("questions", "questions.ring", Inbox, QUERY_RING_BYTES),
     declare_transient_file("storage", "storage.state", SharedByteString),
     declare_transient_file("refusals", "refusals.state", SharedByteString),
-    declare_transient_file("reloads", RELOADS, SharedByteString),
+    declare_transient_file("reloads", RELOAD_STATE_FILE, SharedByteString),
     declare_transient_file("traces", "traces.state", SharedByteString),
     declare_transient_file("traced", "traced.ring", Inbox, TRACE_RING_BYTES),
     declare_transient_file("trace_off", "trace-off.state", SharedByteString),
     SharedFileSpec(
-        "events", EVENTS_FILE, _open_events, make_inherited_table_wrapper(Inbox), is_persistent=True
+        "events",
+        EVENTS_FILE,
+        _open_event_queue,
+        make_inherited_table_wrapper(Inbox),
+        is_persistent=True,
     ),
 )
 PER_WORKER_FILE_PATTERNS: Final = ("inbox-*.ring", "kept-*.set", "processes-*.table")
@@ -163,16 +169,20 @@ class SharedTables:
             return None
         return AccessTables(self.answers, self.lists, self.more_lists, self.nonces)
 
-    def prepare_worker_slot(self, place: int, folder: Path, size: int) -> None:
-        """Prepare the shared files of the worker slot `place` for a new worker.
+    def prepare_worker_slot(self, worker_index: int, folder: Path, inbox_bytes: int) -> None:
+        """Prepare the shared files of the worker slot `worker_index` for a new worker.
 
         The slot's inbox and its set of Call-IDs that are kept while draining are created, or
         emptied if they exist.
         """
-        inbox, kept = self.inboxes[place], self.kept[place]
+        inbox, kept = self.inboxes[worker_index], self.kept[worker_index]
         if inbox is None or kept is None:
-            self.inboxes[place] = Inbox.create(str(folder / inbox_file_name(place)), size)
-            self.kept[place] = DrainingCalls.create(str(folder / draining_calls_file_name(place)))
+            self.inboxes[worker_index] = Inbox.create(
+                str(folder / inbox_file_name(worker_index)), inbox_bytes
+            )
+            self.kept[worker_index] = DrainingCalls.create(
+                str(folder / draining_calls_file_name(worker_index))
+            )
         else:
             inbox.clear()
             kept.clear()
@@ -198,24 +208,24 @@ class SharedTables:
                 page.close()
 
 
-def inbox_file_name(place: int) -> str:
+def inbox_file_name(worker_index: int) -> str:
     """Return the file name of a worker slot's inbox."""
-    return f"inbox-{place + 1}.ring"
+    return f"inbox-{worker_index + 1}.ring"
 
 
-def draining_calls_file_name(place: int) -> str:
+def draining_calls_file_name(worker_index: int) -> str:
     """Return the file name of a worker slot's set of draining calls."""
-    return f"kept-{place + 1}.set"
+    return f"kept-{worker_index + 1}.set"
 
 
 def open_shared_tables(config: Config, log: Log) -> SharedTables:
     """Attach or create every shared file of this node."""
     opening = SharedFileOpenContext(config.node.runtime_dir, config, log)
-    of_places = [
+    worker_files = [
         path for pattern in PER_WORKER_FILE_PATTERNS for path in opening.folder.glob(pattern)
     ]
     for path in [
-        *of_places,
+        *worker_files,
         *(opening.folder / each.file_name for each in FILES if not each.is_persistent),
     ]:
         path.unlink(missing_ok=True)
@@ -223,9 +233,9 @@ def open_shared_tables(config: Config, log: Log) -> SharedTables:
     restore_bans(config, tables.scripts, tables.sources)
     workers = range(config.workers.udp)
     tables.shards.distribute_shards(list(workers))
-    for place in workers:
-        tables.prepare_worker_slot(place, opening.folder, config.workers.inbox_bytes)
-        tables.places.init_slot(place, 1, WorkerCommand.SERVE)
+    for worker_index in workers:
+        tables.prepare_worker_slot(worker_index, opening.folder, config.workers.inbox_bytes)
+        tables.places.init_slot(worker_index, 1, WorkerCommand.SERVE)
     return tables
 
 

@@ -18,7 +18,7 @@ from workers.system.stream_listeners import StreamListener, open_stream_listener
 STREAMS_ROLE: Final = "streams"  # role name of the streams processes
 MAX_STREAMS_SLOTS: Final = 8  # slots for streams processes, both serving and exiting
 TICKET_KEY_BYTES: Final = 80  # OpenSSL's format: key name, HMAC key and AES key
-RING_BYTES: Final = 16 << 20  # queue of outgoing messages per streams process
+OUTGOING_QUEUE_BYTES: Final = 16 << 20  # queue of outgoing messages per streams process
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,7 +45,7 @@ class StreamTables:
             return None
         return cls(
             tuple(listeners),
-            tuple(Mailbox.open(RING_BYTES) for _ in range(MAX_STREAMS_SLOTS)),
+            tuple(Mailbox.open(OUTGOING_QUEUE_BYTES) for _ in range(MAX_STREAMS_SLOTS)),
             FlowTables(
                 [
                     FlowTable.create(place, secrets.randbits(32))
@@ -68,19 +68,25 @@ class StreamTables:
             for number, (transport, endpoint) in zip(sockets, stream_endpoints(config), strict=True)
         ]
         mailboxes = [
-            Mailbox.from_inherited_fds((files[_ring_name(place)], eventfd), _ring_name(place))
+            Mailbox.from_inherited_fds(
+                (files[_outgoing_queue_name(place)], eventfd), _outgoing_queue_name(place)
+            )
             for place, eventfd in enumerate(eventfds)
         ]
         tables = [
-            FlowTable.from_arena(Arena.inherit(files[_flows_name(place)], _flows_name(place)))
+            FlowTable.from_arena(
+                Arena.inherit(files[_flow_table_name(place)], _flow_table_name(place))
+            )
             for place in range(len(mailboxes))
         ]
         return cls(tuple(listeners), tuple(mailboxes), FlowTables(tables))
 
     def file_descriptors(self) -> dict[str, int]:
         """Return the descriptors of the queues and flow tables, by file name."""
-        rings = {_ring_name(n): each.fds[0] for n, each in enumerate(self.mailboxes)}
-        tables = {_flows_name(n): e.arena.descriptor for n, e in enumerate(self.flow_tables.tables)}
+        rings = {_outgoing_queue_name(n): each.fds[0] for n, each in enumerate(self.mailboxes)}
+        tables = {
+            _flow_table_name(n): e.arena.descriptor for n, e in enumerate(self.flow_tables.tables)
+        }
         return rings | tables
 
     def listener_descriptors(self) -> dict[str, int]:
@@ -98,11 +104,11 @@ class StreamTables:
             listener.sock.close()
 
 
-def _ring_name(place: int) -> str:
+def _outgoing_queue_name(process_index: int) -> str:
     """Return the name of the outgoing message queue of a streams process slot."""
-    return f"streams-{place + 1}.ring"
+    return f"streams-{process_index + 1}.ring"
 
 
-def _flows_name(place: int) -> str:
+def _flow_table_name(process_index: int) -> str:
     """Return the name of the flow table of a streams process slot."""
-    return f"flows-{place + 1}.table"
+    return f"flows-{process_index + 1}.table"

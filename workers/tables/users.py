@@ -78,7 +78,7 @@ def _open_query_cache(opening: SharedFileOpenContext) -> QueryCacheTable | None:
     )
 
 
-def _open_lists(name: str, count: int, opening: SharedFileOpenContext) -> SharedRowLists | None:
+def _open_row_lists(name: str, count: int, opening: SharedFileOpenContext) -> SharedRowLists | None:
     """Open a shared file that holds full copies of small database tables, such as `domain`.
 
     Return None if no database is used.
@@ -156,7 +156,7 @@ FILES: Final = (
     SharedFileSpec(
         "lists",
         LISTS_FILE,
-        partial(_open_lists, LISTS_FILE, LIST_COUNT),
+        partial(_open_row_lists, LISTS_FILE, LIST_COUNT),
         make_inherited_table_wrapper(SharedRowLists),
         is_persistent=True,
     ),
@@ -164,7 +164,7 @@ FILES: Final = (
         *(
             "more_lists",
             EXTRA_LISTS_FILE,
-            partial(_open_lists, EXTRA_LISTS_FILE, EXTRA_LIST_COUNT),
+            partial(_open_row_lists, EXTRA_LISTS_FILE, EXTRA_LIST_COUNT),
             make_inherited_table_wrapper(SharedRowLists),
         ),
         is_persistent=True,

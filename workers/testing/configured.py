@@ -45,9 +45,9 @@ from workers.testing.fake_certificates import enable_stir_shaken
 from workers.testing.fake_worker import FakeWorker
 
 STORED_REQUEST_CAPACITY: Final = 100  # capacity for requests that wait for a push notification
-PIPES: Final = 1_000
+RATE_LIMIT_PIPE_CAPACITY: Final = 1_000
 MAX_TABLE_ENTRIES: Final = 1_000  # maximum entries per script table
-CONNECTION: Final = re.compile(rb"c=IN IP[46] [^\r\n ]+")
+SDP_CONNECTION_PATTERN: Final = re.compile(rb"c=IN IP[46] [^\r\n ]+")
 # substitute for media relays defined in a database
 DEFAULT_MEDIA_SETTINGS: Final = MediaSettings(rtpengine=("192.0.2.200:2223",))
 
@@ -75,7 +75,9 @@ def apply_config(
     """Apply the limits, script tables, push and media settings to a `FakeWorker`."""
     worker = world.worker
     apply_worker_limits(config, worker)
-    pipes = RateLimitTable.create(None, PIPES, build_pipe_timing(config.ratelimit))
+    pipes = RateLimitTable.create(
+        None, RATE_LIMIT_PIPE_CAPACITY, build_pipe_timing(config.ratelimit)
+    )
     worker.features[Ratelimit] = build_rate_limiter(config, pipes, worker.counters)
     files = {
         name: ScriptRecordStore.create(
@@ -99,23 +101,23 @@ def apply_config(
 def start_periodic_tasks(world: FakeWorker) -> None:
     """Make a policy's periodic tasks run as the simulated clock advances."""
     runs = PeriodicTaskRuns(NamedSharedIntegers.create(None, 2 * MAX_SCRIPT_TIMERS), 0)
-    works = PeriodicJobs(world.worker, runs, lambda row: True, lambda tag: True)
-    works.set_jobs(world.script.periodic_tasks)
+    jobs = PeriodicJobs(world.worker, runs, lambda row: True, lambda tag: True)
+    jobs.set_jobs(world.script.periodic_tasks)
     if world.script.periodic_tasks:
-        PeriodicTaskTimer(world.worker, works).on_timer(0, world.now)
+        PeriodicTaskTimer(world.worker, jobs).on_timer(0, world.now)
 
 
 class PeriodicTaskTimer(TimerOwner):
     """Timer that runs a policy's due periodic tasks once per simulated second."""
 
-    def __init__(self, worker: WorkerContext, works: PeriodicJobs) -> None:
+    def __init__(self, worker: WorkerContext, jobs: PeriodicJobs) -> None:
         self._worker = worker
-        self._works = works
+        self._jobs = jobs
 
     def on_timer(self, timer: int, now: float) -> None:
         """Run the due tasks, except on the initial call, and restart the timer."""
         if timer:
-            self._works.run_due_jobs()
+            self._jobs.run_due_jobs()
         self._worker.layer.timers.start(now, 1.0, self, 1)
 
 
@@ -141,10 +143,10 @@ class FakePolicyCounters(dict[str, int]):
 
     def __init__(self, names: Iterable[str] | None = None) -> None:
         super().__init__(dict.fromkeys(names or (), 0))
-        self._takes_all = names is None
+        self._accepts_any_name = names is None
 
     def __missing__(self, name: str) -> int:
-        if not self._takes_all:
+        if not self._accepts_any_name:
             raise KeyError(name)
         return 0
 
@@ -174,18 +176,18 @@ class FakeMediaRelays:
             DEFAULT_MEDIA_SETTINGS, {}
         )
         table = GatewayTable.create(None, sum(map(len, sets.values())))
-        self._engines = MediaRelayClient(worker, table, self._answer, "kit")
-        self._engines.set_relays(build_relay_gateways(sets, table))
-        install_media(worker, MediaAnchor(worker, self._engines))
+        self._relay_client = MediaRelayClient(worker, table, self._respond_to_ng_command, "kit")
+        self._relay_client.set_relays(build_relay_gateways(sets, table))
+        install_media(worker, MediaAnchor(worker, self._relay_client))
         worker.features[MediaAnchor].music = settings.music
 
-    def _answer(self, engine: str, datagram: bytes) -> None:
+    def _respond_to_ng_command(self, relay_address: str, datagram: bytes) -> None:
         """Respond immediately to an ng protocol command, as rtpengine would."""
         cookie, _, body = datagram.partition(b" ")
         text = bencode_loads(body).get(b"sdp", b"")
-        host = engine.rpartition(":")[0].strip("[]")
+        host = relay_address.rpartition(":")[0].strip("[]")
         there = f"c=IN IP{6 if ':' in host else 4} {host}".encode()
-        said: dict[str, BencodeValue] = {"result": "ok"}
+        response: dict[str, BencodeValue] = {"result": "ok"}
         if text:
-            said["sdp"] = CONNECTION.sub(there, text)
-        self._engines.on_datagram(cookie + b" " + bencode_dumps(said))
+            response["sdp"] = SDP_CONNECTION_PATTERN.sub(there, text)
+        self._relay_client.on_datagram(cookie + b" " + bencode_dumps(response))

@@ -14,7 +14,7 @@ from proxy.features.gateways.addresses import GatewayAddresses
 from proxy.features.gateways.failover import Gateways
 from proxy.gateways import health
 from proxy.gateways.route_table import RouteTable
-from proxy.gateways.routes import ALWAYS, DynamicRouter, DynamicRoutingRule
+from proxy.gateways.routes import ALWAYS_ACTIVE, DynamicRouter, DynamicRoutingRule
 from proxy.limits.bounds import MAX_GATEWAYS
 from proxy.shm.gateway_table import DISABLED, GatewayTable
 from workers.runtime.gateways import (
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from workers.testing.fake_worker import FakeWorker
 
 OTHER_NODE_ID: Final = 2  # ID of the fictitious node that carries a gateway's simulated calls
-FOR_EVER: Final = 2**31 - 1
+NEVER_EXPIRES: Final = 2**31 - 1
 
 
 class FakeGateways:
@@ -42,7 +42,7 @@ class FakeGateways:
         sets: Mapping[str, Mapping[str, Any]],
         routes: Mapping[str, Sequence[str]],
     ) -> None:
-        self._world = world
+        self._fake_worker = world
         self._table = GatewayTable.create(None, MAX_GATEWAYS)
         checked = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
         source = GatewayDefinitionSource(Path(), self._table)
@@ -65,20 +65,22 @@ class FakeGateways:
         if row < 0:
             raise SipherdError(f"unknown gateway {name}")
         if up is not None:
-            health.set_gateway_health(self._table, row, not up, b"", self._world.worker.wall_ms)
+            health.set_gateway_health(
+                self._table, row, not up, b"", self._fake_worker.worker.wall_ms
+            )
         if enabled is not None:
             self._table.write_u32(row, DISABLED, not enabled)
         if calls is not None:
             self._set_call_count(name, calls)
 
     def _set_call_count(self, name: str, calls: int) -> None:
-        self._world.worker.features[Gateways].loads.clear()
-        tracker = self._world.worker.dialogs
+        self._fake_worker.worker.features[Gateways].loads.clear()
+        tracker = self._fake_worker.worker.dialogs
         if tracker is None:
             raise SipherdError("counting calls needs profiles=[...]")
-        members, wall = tracker.store.profiles.table, self._world.worker.wall
+        members, wall = tracker.store.profiles.table, self._fake_worker.worker.wall
         members.store_peer_count(
-            GATEWAY + b"\0" + name.encode(), OTHER_NODE_ID, 1, calls, FOR_EVER, wall
+            GATEWAY + b"\0" + name.encode(), OTHER_NODE_ID, 1, calls, NEVER_EXPIRES, wall
         )
 
 
@@ -89,7 +91,7 @@ def _build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) 
         for name in names:
             if gateways.gateway(name) is None:
                 raise SipherdError(f"routes refer to unknown gateway {name}")
-        rule = DynamicRoutingRule(number, 0, ALWAYS, "N", [(name, 1) for name in names])
+        rule = DynamicRoutingRule(number, 0, ALWAYS_ACTIVE, "N", [(name, 1) for name in names])
         rules[0, prefix.encode()] = orjson.dumps([tuple(rule)])
     known = {each.name: each for group in gateways.sets.values() for each in group.members}
     return DynamicRouter(

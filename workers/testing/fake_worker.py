@@ -180,7 +180,7 @@ class FakeWorker:
         self.cores.append(ProxyCore(self.worker, self.script.on_request))
         self.core.rewrites_caller = self.script.may_rewrite_from_header
         if self.dialogs is not None:
-            self.joints.resume = partial(resume_transfer, self.core)
+            self.joints.resume_transfer = partial(resume_transfer, self.core)
         self.sync_clock()
 
     def _listeners_for(self, to: Address) -> int:

@@ -1,8 +1,8 @@
-"""Reports where a first-API policy under test mixes bytes with str, as `python -b` would.
+"""Reports where a policy under test mixes bytes with str, as `python -b` would.
 
-`b"110" == "110"` is false and `f"{b'110'}"` is "b'110'", and neither raises an error. The policy
-is compiled with a check around each comparison and formatting operation. The checks change no
-result.
+This concerns policies with a plain `on_request` function (the first version of the API). `b"110" ==
+"110"` is false and `f"{b'110'}"` is "b'110'", and neither raises an error. The policy is compiled
+with a check around each comparison and formatting operation. The checks change no result.
 """
 
 from __future__ import annotations
@@ -22,18 +22,22 @@ from workers.settings.policy_script import (
     run_script,
 )
 
-CHECKER: Final = "__sipherd_mixed_text__"  # the name of the `MixedTextChecker` in the policy
-_OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
+# the name of the `MixedTextChecker` in the policy
+CHECKER_GLOBAL_NAME: Final = "__sipherd_mixed_text__"
+_COMPARISON_OPERATORS: Final[dict[str, Callable[[Any, Any], Any]]] = {
     "Eq": operator.eq,
     "NotEq": operator.ne,
     "In": lambda item, container: item in container,
     "NotIn": lambda item, container: item not in container,
 }
-_CONTAINERS: Final = (tuple, list, set, frozenset, dict)
+_CONTAINER_TYPES: Final = (tuple, list, set, frozenset, dict)
 
 
 class MixedTextChecker:
-    """The checks that a policy calls. `report` gets each finding once: location and problem."""
+    """Run-time checks for bytes mixed with str, called from an instrumented policy.
+
+    The `report` callback gets the location and the description of each problem once.
+    """
 
     def __init__(self, path: Path) -> None:
         self.report: Callable[[str, str], None] | None = None
@@ -41,17 +45,17 @@ class MixedTextChecker:
         self._reported: set[tuple[int, str]] = set()
 
     def compare(self, line: int, name: str, left: object, right: Any) -> object:
-        """Return the result of a comparison, and report it if bytes meet only str."""
-        others = right if name.endswith("In") and isinstance(right, _CONTAINERS) else [right]
+        """Evaluate a comparison in the policy, and report it if it compares bytes with str."""
+        others = right if name.endswith("In") and isinstance(right, _CONTAINER_TYPES) else [right]
         kinds = {type(each) for each in others} & {str, bytes}
         if type(left) in (str, bytes) and kinds and type(left) not in kinds:
-            self._found(line, "bytes are compared with str, and are never equal")
-        return _OPERATORS[name](left, right)
+            self._report_once(line, "bytes are compared with str, and are never equal")
+        return _COMPARISON_OPERATORS[name](left, right)
 
     def formatted(self, line: int, value: object) -> object:
         """Return a value that is about to be formatted into a str, and report it if it is bytes."""
         if isinstance(value, bytes):
-            self._found(line, "bytes are formatted into a str as b'...'")
+            self._report_once(line, "bytes are formatted into a str as b'...'")
         return value
 
     def modulo(self, line: int, left: Any, right: object) -> object:
@@ -61,7 +65,7 @@ class MixedTextChecker:
                 self.formatted(line, value)
         return left % right
 
-    def _found(self, line: int, problem: str) -> None:
+    def _report_once(self, line: int, problem: str) -> None:
         if self.report is not None and (line, problem) not in self._reported:
             self._reported.add((line, problem))
             self.report(f"{self._path}:{line}", problem)
@@ -74,29 +78,33 @@ class _Instrumenter(ast.NodeTransformer):
         self.generic_visit(node)
         match node:
             case ast.Compare(left=left, ops=[comparison], comparators=[right]):
-                if (name := type(comparison).__name__) in _OPERATORS:
-                    return _check(MixedTextChecker.compare, node, ast.Constant(name), left, right)
+                if (name := type(comparison).__name__) in _COMPARISON_OPERATORS:
+                    return _build_checker_call(
+                        MixedTextChecker.compare, node, ast.Constant(name), left, right
+                    )
             case ast.BinOp(left=left, op=ast.Mod(), right=right):
-                return _check(MixedTextChecker.modulo, node, left, right)
+                return _build_checker_call(MixedTextChecker.modulo, node, left, right)
             case ast.FormattedValue() if node.conversion not in (ord("r"), ord("a")):
-                node.value = _check_formatted(node.value)
+                node.value = _wrap_formatted_value(node.value)
             case ast.Call(func=ast.Name(id="str"), args=[value], keywords=[]):
-                node.args = [_check_formatted(value)]
+                node.args = [_wrap_formatted_value(value)]
             case ast.Call(func=ast.Attribute(value=ast.Constant(value=str(text)), attr="format")):
                 if "!r" not in text:
-                    node.args = [_check_formatted(each) for each in node.args]
+                    node.args = [_wrap_formatted_value(each) for each in node.args]
                     for keyword in node.keywords:
-                        keyword.value = _check_formatted(keyword.value)
+                        keyword.value = _wrap_formatted_value(keyword.value)
         return node
 
 
-def _check_formatted(value: ast.expr) -> ast.expr:
+def _wrap_formatted_value(value: ast.expr) -> ast.expr:
     is_starred = isinstance(value, ast.Starred)
-    return value if is_starred else _check(MixedTextChecker.formatted, value, value)
+    return value if is_starred else _build_checker_call(MixedTextChecker.formatted, value, value)
 
 
-def _check(method: Callable[..., object], original: ast.expr, *arguments: ast.expr) -> ast.expr:
-    function = ast.Attribute(ast.Name(CHECKER, ast.Load()), method.__name__, ast.Load())
+def _build_checker_call(
+    method: Callable[..., object], original: ast.expr, *arguments: ast.expr
+) -> ast.expr:
+    function = ast.Attribute(ast.Name(CHECKER_GLOBAL_NAME, ast.Load()), method.__name__, ast.Load())
     call = ast.Call(function, [ast.Constant(original.lineno), *arguments], [])
     return ast.copy_location(call, original)
 
@@ -112,4 +120,4 @@ def load_checked_policy(path: Path) -> tuple[RoutingScript, MixedTextChecker]:
     _Instrumenter().visit(tree)
     ast.fix_missing_locations(tree)
     code = marshal.dumps(compile(tree, str(path), "exec", dont_inherit=True))
-    return run_script(code, path, {CHECKER: checker}), checker
+    return run_script(code, path, {CHECKER_GLOBAL_NAME: checker}), checker

@@ -42,9 +42,9 @@ from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import UserCache
 from proxy.features.auth.user_lookup import UserLookup
-from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER
+from proxy.features.auth.user_queries import ALIAS_QUERY_KIND, SUBSCRIBER_QUERY_KIND
 from proxy.features.lookups.http_lookup import (
-    UNREACHABLE,
+    LOOKUP_UNREACHABLE,
     HttpLookup,
     HttpLookupClient,
     HttpResult,
@@ -137,7 +137,7 @@ class FakeDatabase:
 
 DIALOG_CAPACITY: Final = 1_000  # dialog capacity in tests, regardless of the configured one
 TABLE_ENTRIES: Final = 1_000
-_FIELD: Final = re.compile(rb'(\w+)=("[^"]*"|[^,]*)')
+_DIGEST_PARAM_PATTERN: Final = re.compile(rb'(\w+)=("[^"]*"|[^,]*)')
 
 
 class FakeRows(NamedTuple):
@@ -161,9 +161,9 @@ class FakeUsers:
     def rows(self, kind: bytes, fields: list[bytes | None]) -> list[list[bytes | None]]:
         """Return the rows that the database would have for a subscriber or alias query."""
         name, domain = ((field or b"").decode() for field in fields[:2])
-        if kind == SUBSCRIBER and name in self.passwords:
+        if kind == SUBSCRIBER_QUERY_KIND and name in self.passwords:
             return [[name.encode(), fields[1], self.passwords[name].encode(), None, None, None]]
-        if kind == ALIAS and (found := self.aliases.get(f"sip:{name}@{domain}")):
+        if kind == ALIAS_QUERY_KIND and (found := self.aliases.get(f"sip:{name}@{domain}")):
             user, _, host = found.removeprefix("sip:").partition("@")
             return [[name.encode(), domain.encode(), user.encode(), host.encode()]]
         return []
@@ -191,10 +191,10 @@ def enable_authentication(
     )
 
 
-def _is_digest_challenge(answer: Message) -> bool:
+def _is_digest_challenge(response: Message) -> bool:
     """Return True for a digest challenge; a policy may also send 401 or 407 without one."""
-    header = {401: b"WWW-Authenticate", 407: b"Proxy-Authenticate"}.get(answer.status)
-    return header is not None and bool(answer.named(header))
+    header = {401: b"WWW-Authenticate", 407: b"Proxy-Authenticate"}.get(response.status)
+    return header is not None and bool(response.named(header))
 
 
 def credentials(
@@ -204,7 +204,7 @@ def credentials(
     name = "Authorization" if challenge.status == 401 else "Proxy-Authorization"
     header = b"WWW-Authenticate" if challenge.status == 401 else b"Proxy-Authenticate"
     offers = [
-        {field: said.strip(b'"') for field, said in _FIELD.findall(value)}
+        {field: said.strip(b'"') for field, said in _DIGEST_PARAM_PATTERN.findall(value)}
         for value in challenge.named(header)
     ]
     offer = next((each for each in offers if each.get(b"algorithm", b"MD5") == b"MD5"), offers[0])
@@ -249,7 +249,7 @@ class FakeWebServers(HttpLookupClient):
         self.asked.append((url, body))
         lookup = HttpLookup()
         found = self.answers.get(url)
-        lookup.finish(HttpResult(*found) if found else failed_http_result(UNREACHABLE))
+        lookup.finish(HttpResult(*found) if found else failed_http_result(LOOKUP_UNREACHABLE))
         return lookup
 
 
@@ -269,7 +269,7 @@ def _report_mixed_text(log: RecordingLog, location: str, problem: str) -> None:
     print(f"{location}: {problem}", file=sys.stderr)
 
 
-def _with_body(head: list[str], body: bytes | str) -> bytes:
+def _build_datagram(head: list[str], body: bytes | str) -> bytes:
     """Join header lines, Content-Length and a body into a datagram."""
     data = as_bytes(body)
     return as_bytes("\r\n".join([*head, f"Content-Length: {len(data)}", "", ""])) + data
@@ -327,8 +327,8 @@ class PolicyKit:
             enable_authentication(self.world, self.users, config, folder)
         sets: dict[str, Any] = {**config.gateways, **(gateways or {})}
         self._gateways = FakeGateways(self.world, sets, routes or {})
-        self._addresses: list[list[bytes | None]] = []
-        self._rules: list[list[bytes | None]] = []
+        self._address_rows: list[list[bytes | None]] = []
+        self._dialplan_rows: list[list[bytes | None]] = []
         self._install_fakes(folder, None if settings is None else config.metrics.counters)
         if settings is not None:
             apply_config(config, self.world, folder, self.web.answers)
@@ -336,7 +336,7 @@ class PolicyKit:
         checker.report = partial(_report_mixed_text, self.world.log)
         self._tasks = PolicyTasks(self.world.worker)
         self._tasks.set_handlers(policy.on_start, policy.on_event)
-        self._serial = 0
+        self._request_serial = 0
         self._callees: dict[tuple[bytes, int], list[tuple[bytes, bytes]]] = {}
         self._invites: list[tuple[Message, Address, int]] = []
 
@@ -375,16 +375,16 @@ class PolicyKit:
         ip, _, mask = network.partition("/")
         bits = mask or ("128" if ":" in ip else "32")
         row = [str(group), ip, bits, str(port), "any", None, info]
-        self._addresses.append([None if each is None else each.encode() for each in row])
-        self.world.worker.features[AddressGroups].replace_entries(self._addresses)
+        self._address_rows.append([None if each is None else each.encode() for each in row])
+        self.world.worker.features[AddressGroups].replace_entries(self._address_rows)
 
     def add_rule(
         self, match: str, replacement: str = "", *, plan: int = 1, attrs: str = ""
     ) -> None:
         """Add a row to the `dialplan` table: a regular expression and its replacement."""
         row = [str(plan), "0", "1", match, "0", match, replacement, None, "0", attrs]
-        self._rules.append([None if each is None else each.encode() for each in row])
-        self.world.worker.features[PolicyServices].dialplan.replace_rules(self._rules)
+        self._dialplan_rows.append([None if each is None else each.encode() for each in row])
+        self.world.worker.features[PolicyServices].dialplan.replace_rules(self._dialplan_rows)
 
     def gateway(
         self,
@@ -450,7 +450,7 @@ class PolicyKit:
         request = sent.message
         to = (request.header(TO) or b"").decode()
         if not request.to_tag and status > 100:
-            to += f";tag={self._tag_of(request, sent.to)}"
+            to += f";tag={self._callee_to_tag(request, sent.to)}"
         lines = [f"SIP/2.0 {status} {reason or 'Answer'}"]
         lines += [f"Via: {value.decode()}" for value in request.values(VIA)]
         lines += [f"Record-Route: {value.decode()}" for value in request.headers(RECORD_ROUTE)]
@@ -460,7 +460,7 @@ class PolicyKit:
         lines += [f"{name}: {value}" for name, value in (headers or {}).items()]
         if 100 < status < 300 and not any(name.lower() == "contact" for name in headers or {}):
             lines.append(f"Contact: <{request.request_uri.decode()}>")
-        return self._deliver(_with_body(lines, body), sent.to, sent.listener)
+        return self._deliver(_build_datagram(lines, body), sent.to, sent.listener)
 
     def hang_up(self) -> list[Sent]:
         """Send a CANCEL for the last INVITE and return what the proxy sends."""
@@ -474,11 +474,11 @@ class PolicyKit:
         message = answer.message
         routes = [value.decode() for value in message.values(RECORD_ROUTE)][::-1]
         target = parse_contacts(message.headers(CONTACT))[0].uri.decode()
-        self._serial += 1
-        number = message.cseq if method == "ACK" else message.cseq + self._serial
+        self._request_serial += 1
+        number = message.cseq if method == "ACK" else message.cseq + self._request_serial
         lines = [
             f"{method} {target} SIP/2.0",
-            build_via_line(answer.to, self._serial),
+            build_via_line(answer.to, self._request_serial),
             "Max-Forwards: 70",
             *(f"Route: {route}" for route in routes),
             f"From: {(message.header(FROM) or b'').decode()}",
@@ -514,7 +514,7 @@ class PolicyKit:
         """The logged lines, each as its event phrase and fields."""
         return [f"{event} {fields}" for _, event, fields in self.world.log.events]
 
-    def _tag_of(self, request: Message, to: Address) -> str:
+    def _callee_to_tag(self, request: Message, to: Address) -> str:
         """Return a To tag unique to each callee (RFC 3261 §8.2.6.2), even behind one address."""
         known = self._callees.setdefault((request.call_id, to.port), [])
         callee = (to.host, request.request_uri)
@@ -560,8 +560,8 @@ class PolicyKit:
         lines: list[str],
         body: bytes | str = b"",
     ) -> bytes:
-        self._serial += 1
-        number = self._serial
+        self._request_serial += 1
+        number = self._request_serial
         usual = {
             "Max-Forwards": "70",
             "From": f"<{caller}>;tag=kit{number}",
@@ -576,7 +576,7 @@ class PolicyKit:
             *(f"{name}: {value}" for name, value in usual.items() if name.lower() not in given),
             *lines,
         ]
-        return _with_body(head, body)
+        return _build_datagram(head, body)
 
 
 def build_via_line(sender: Address, number: int) -> str:

@@ -14,7 +14,7 @@ from workers.runtime.child import ChildProcessContext
 MIN_FREE_BYTES: Final = 65_536
 # How long a failed write counts if no later one shows a recovery. A node that has handed over the
 # virtual IP makes no further attempts.
-FAILURE_MEMORY_S: Final = 60.0
+WRITE_FAILURE_HOLD_S: Final = 60.0
 
 
 def predict_write_error(path: Path) -> int:
@@ -40,18 +40,21 @@ class CdrFileProbe:
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._counters = child.tables.slots.counters(child.slot)
-        self._attempts = self._read_attempts()
+        self._last_write_counts = self._read_write_counts()
         self._failing_until = 0.0
 
-    def _read_attempts(self) -> tuple[int, int]:
+    def _read_write_counts(self) -> tuple[int, int]:
         return self._counters.get(CDR_FAILURES), self._counters.get(CDR_WRITTEN)
 
     def tick(self, now: float) -> None:
         """Inspect the file system and the outcome of the latest writes, and publish the result."""
-        (failures, written), self._attempts = self._attempts, self._read_attempts()
-        if self._attempts[0] > failures:
-            self._failing_until = now + FAILURE_MEMORY_S
-        elif self._attempts[1] > written:
+        (failures, written), self._last_write_counts = (
+            self._last_write_counts,
+            self._read_write_counts(),
+        )
+        if self._last_write_counts[0] > failures:
+            self._failing_until = now + WRITE_FAILURE_HOLD_S
+        elif self._last_write_counts[1] > written:
             self._failing_until = 0.0
         dialog, error = self._child.config.dialog, 0
         if dialog.enabled and dialog.cdr_file is not None:

@@ -9,7 +9,7 @@ from typing import Final
 import orjson
 
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.day_samples import DAY_S, STEP_S, load_metric_samples
+from workers.runtime.day_samples import DAY_S, SAMPLE_INTERVAL_S, load_metric_samples
 from workers.tables.runtime_dir import DAILY_STATS_FILE
 
 UPDATE_INTERVAL_S: Final = 10
@@ -41,7 +41,7 @@ class DailyMetricsSampler:
         calls = 0 if tables.dialogs is None else sum(tables.dialogs.count_early_and_active())
         now = [calls, tables.location.count_aors_and_bindings()[0]]
         kept = [each for each in self._samples if wall - DAY_S < each[0] <= wall]
-        if kept and wall < kept[-1][0] + STEP_S:
+        if kept and wall < kept[-1][0] + SAMPLE_INTERVAL_S:
             begun, *_, failures = kept.pop()
             sample = [begun, *now, failures + self.failures]
         else:

@@ -19,7 +19,7 @@ import orjson
 from proxy.dialog.call_detail import format_cdr
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.removal import is_dialog_removable, seal_dialogs
+from proxy.dialog.removal import finalize_ended_dialogs, is_dialog_removable
 from proxy.dialog.supersession import parse_cdr_line
 from proxy.dialog.sweep import TOMBSTONE_BATCH_SIZE, DialogSweep
 from proxy.dialog.tracker import DialogTracker
@@ -42,11 +42,11 @@ from workers.timekeeper.webhook import AnsweredCallReporter
 CDR_RETRY_S: Final = 5  # retry delay after a failed CDR write
 
 
-TAIL_BYTES: Final = 1 << 20  # more than can be written before the dialogs are removed
+CDR_TAIL_READ_BYTES: Final = 1 << 20  # more than can be written before the dialogs are removed
 RECORD_BYTES_PER_WRITE: Final = 1 << 17  # some 300 calls
 MAX_REMEMBERED_IDS: Final = 20_000  # dialog IDs remembered as already written
 BLOCK_BYTES: Final = 65_536
-MODE: Final = 0o640
+CDR_FILE_MODE: Final = 0o640
 
 
 class CdrFile:
@@ -61,11 +61,16 @@ class CdrFile:
         self.path = path
         self.failure = ""  # why the last line could not be written
         self._fd = -1
-        self._written: OrderedDict[bytes, None] = OrderedDict()  # see `_cdr_fingerprint`
+        self._recent_fingerprints: OrderedDict[bytes, None] = (
+            OrderedDict()
+        )  # see `_cdr_fingerprint`
 
     def has_recent_cdr(self, line: bytes) -> bool:
-        """Return True if this call has a recent CDR that this one does not supersede."""
-        return _cdr_fingerprint(line) in self._written
+        """Return True if this CDR line was written recently, so writing it would be a duplicate.
+
+        A line that corrects an earlier CDR of the same call is not a duplicate.
+        """
+        return _cdr_fingerprint(line) in self._recent_fingerprints
 
     def open(self) -> bool:
         """Open the CDR file, or reopen it if it has been rotated.
@@ -73,14 +78,16 @@ class CdrFile:
         On an error, store the reason in `failure` and return False.
         """
         try:
-            if self._fd >= 0 and self._is_current():
+            if self._fd >= 0 and self._is_same_file_on_disk():
                 return True
             first = self._fd < 0
             self.close()
-            self._fd = os.open(self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, MODE)
+            self._fd = os.open(
+                self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, CDR_FILE_MODE
+            )
             _truncate_partial_line(self._fd)
             if first:
-                self._read_tails()
+                self._load_recent_fingerprints()
         except OSError as error:
             self.close()
             self.failure = error.strerror or repr(error)
@@ -105,7 +112,7 @@ class CdrFile:
             self.close()
             return False
         self.failure = ""
-        self._remember(lines)
+        self._remember_written_cdrs(lines)
         return True
 
     def close(self) -> None:
@@ -114,7 +121,7 @@ class CdrFile:
             os.close(self._fd)
             self._fd = -1
 
-    def _is_current(self) -> bool:
+    def _is_same_file_on_disk(self) -> bool:
         """Return True if the open file has not been renamed or removed."""
         try:
             named = self.path.stat()
@@ -123,23 +130,26 @@ class CdrFile:
         opened = os.fstat(self._fd)
         return (named.st_dev, named.st_ino) == (opened.st_dev, opened.st_ino)
 
-    def _read_tails(self) -> None:
+    def _load_recent_fingerprints(self) -> None:
         """Find out which CDRs were written last before this process started, to avoid duplicates.
 
         Their dialog IDs are read from the end of the CDR file and of its rotated copies.
         """
         for path in list_recent_rotated_files(self.path):
-            self._remember(read_last_cdr_lines(path))
+            self._remember_written_cdrs(read_last_cdr_lines(path))
 
-    def _remember(self, lines: list[bytes]) -> None:
+    def _remember_written_cdrs(self, lines: list[bytes]) -> None:
         for line in lines:
-            self._written[_cdr_fingerprint(line)] = None
-        for _ in range(len(self._written) - MAX_REMEMBERED_IDS):
-            self._written.popitem(last=False)
+            self._recent_fingerprints[_cdr_fingerprint(line)] = None
+        for _ in range(len(self._recent_fingerprints) - MAX_REMEMBERED_IDS):
+            self._recent_fingerprints.popitem(last=False)
 
 
 def _cdr_fingerprint(line: bytes) -> bytes:
-    """Return a CDR's dialog ID, with the fields in which a superseding CDR differs from it."""
+    """Return the key by which duplicate CDR lines are detected.
+
+    It is the dialog ID plus the fields that a corrected CDR for the same call would change.
+    """
     did = line[: line.find(b",")]
     if line.endswith(b"]}\n"):
         did += line.partition(b'"inferred"')[2]
@@ -149,8 +159,8 @@ def _cdr_fingerprint(line: bytes) -> bytes:
 def read_last_cdr_lines(path: Path) -> list[bytes]:
     """Return the last lines of a CDR file that hold a complete CDR."""
     with path.open("rb") as file:
-        file.seek(max(0, os.fstat(file.fileno()).st_size - TAIL_BYTES))
-        lines = file.read(TAIL_BYTES).split(b"\n")
+        file.seek(max(0, os.fstat(file.fileno()).st_size - CDR_TAIL_READ_BYTES))
+        lines = file.read(CDR_TAIL_READ_BYTES).split(b"\n")
     return [line + b"\n" for line in lines if parse_cdr_line(line)]
 
 
@@ -191,10 +201,10 @@ class DialogExpirySweep(DialogSweep):
         self._child = child
         self._log = child.log
         self._store = tracker.store
-        self._file = file
-        self._variables = tuple(name.encode() for name in variables)
-        self._write_at = 0
-        self._ended: list[Dialog] = []
+        self._cdr_file = file
+        self._cdr_variables = tuple(name.encode() for name in variables)
+        self._cdr_retry_at = 0
+        self._ended_dialogs: list[Dialog] = []
         self._ended_bytes = 0
 
     def _webhook_needs_calls(self) -> bool:
@@ -216,7 +226,7 @@ class DialogExpirySweep(DialogSweep):
         if self._history is not None:
             self._history.record_ended_call(dialog.key, payload)
         if is_dialog_removable(payload, store.wall, store.rules.delete_delay):
-            self._ended.append(dialog)
+            self._ended_dialogs.append(dialog)
             self._ended_bytes += len(payload)
         else:
             self.on_cleanup_due(dialog)
@@ -231,11 +241,11 @@ class DialogExpirySweep(DialogSweep):
 
     def on_sweep_done(self) -> None:
         """Write the CDRs of the queued dialogs and remove them."""
-        ended, self._ended, self._ended_bytes = self._ended, [], 0
+        ended, self._ended_dialogs, self._ended_bytes = self._ended_dialogs, [], 0
         now = self._store.wall
-        is_waiting = now < self._write_at <= now + CDR_RETRY_S
+        is_waiting = now < self._cdr_retry_at <= now + CDR_RETRY_S
         if ended and not is_waiting and not self._finalize_dialogs(ended):
-            self._write_at = now + CDR_RETRY_S
+            self._cdr_retry_at = now + CDR_RETRY_S
 
     def _finalize_dialogs(self, ended: list[Dialog]) -> bool:
         """Write the CDRs of ended dialogs, then remove those dialogs from the table.
@@ -244,12 +254,14 @@ class DialogExpirySweep(DialogSweep):
         CDRs now.
         """
         is_reported, is_logged = self._webhook_needs_calls(), self._log.is_level_enabled("debug")
-        if self._file is not None or is_reported or is_logged:
-            ended = seal_dialogs(ended)
-            lines = [format_cdr(each.key, each.encoded_record, self._variables) for each in ended]
-            if self._file is not None and not self._write(self._file, lines):
+        if self._cdr_file is not None or is_reported or is_logged:
+            ended = finalize_ended_dialogs(ended)
+            lines = [
+                format_cdr(each.key, each.encoded_record, self._cdr_variables) for each in ended
+            ]
+            if self._cdr_file is not None and not self._write_cdrs(self._cdr_file, lines):
                 return False
-            if is_reported and not self._report(lines):
+            if is_reported and not self._queue_webhook_cdrs(lines):
                 return False
             for line in lines if is_logged else ():
                 self._log.debug("call ended", **orjson.loads(line))
@@ -259,7 +271,7 @@ class DialogExpirySweep(DialogSweep):
             self._store.release_ended_dialog(dialog.key, dialog.stamp, dialog.encoded_record)
         return True
 
-    def _report(self, lines: list[bytes]) -> bool:
+    def _queue_webhook_cdrs(self, lines: list[bytes]) -> bool:
         """Pass CDRs to the webhook; return False if it cannot take them yet."""
         assert self._history is not None
         webhook = self._history.webhook
@@ -268,7 +280,7 @@ class DialogExpirySweep(DialogSweep):
             webhook.queue_call_ended(cdr, answered_ms, ended_ms)
         return webhook.is_ready
 
-    def _write(self, file: CdrFile, lines: list[bytes]) -> bool:
+    def _write_cdrs(self, file: CdrFile, lines: list[bytes]) -> bool:
         file.open()  # loads the recently written dialog IDs
         new = [line for line in lines if not file.has_recent_cdr(line)]
         if not new:
@@ -286,9 +298,10 @@ class DialogExpirySweep(DialogSweep):
         return True
 
 
-RECORDS_PER_SECOND: Final = 20_000  # sweep rate: a large table is swept less often than a small one
-LONGEST_PERIOD_S: Final = 5.0
-SCAVENGE_SLOTS: Final = 1_000
+# sweep rate: a large table is swept less often than a small one
+SWEEP_RECORDS_PER_SECOND: Final = 20_000
+MAX_SWEEP_INTERVAL_S: Final = 5.0
+LEAK_CHECK_SLOTS_PER_TICK: Final = 1_000
 CHUNKS_PER_SECOND: Final = 10  # chunks per second in which a long table scan is done
 FAILOVER_SETTLE_S: Final = 1.0  # time for changes begun by the previously active node to replicate
 
@@ -305,20 +318,22 @@ class DialogMaintenance:
     ) -> None:
         self._child = child
         self._tracker = create_dialog_tracker(child, HybridClock())
-        self._lifetimes: DialogExpirySweep | None = None
+        self._expiry_sweep: DialogExpirySweep | None = None
         if self._tracker is not None:
             path = child.config.dialog.cdr_file
             file = None if path is None else CdrFile(path)
             variables = child.config.dialog.cdr_variables
-            self._lifetimes = DialogExpirySweep(child, self._tracker, file, variables, history)
-        self._answered: AnsweredCallReporter | None = None
+            self._expiry_sweep = DialogExpirySweep(child, self._tracker, file, variables, history)
+        self._answered_call_reporter: AnsweredCallReporter | None = None
         if self._tracker is not None:
-            self._rest = SweepSchedule(child, self._tracker.store.table)
+            self._sweep_schedule = SweepSchedule(child, self._tracker.store.table)
         if self._tracker is not None and history is not None:
-            self._answered = AnsweredCallReporter(child, self._tracker.store, history.webhook)
-        self._next_at = 0.0
+            self._answered_call_reporter = AnsweredCallReporter(
+                child, self._tracker.store, history.webhook
+            )
+        self._next_sweep_at = 0.0
         self._cluster = child.tables.cluster
-        self._tag_changes = 0
+        self._sharing_tag_change_count = 0
         child.prepare = self.prepare_reload
 
     def prepare_reload(self, child: ChildProcessContext) -> Commit:
@@ -337,31 +352,31 @@ class DialogMaintenance:
     @property
     def reports_answered_calls(self) -> bool:
         """True if answered calls are reported to the webhook."""
-        return self._answered is not None and self._answered.is_enabled
+        return self._answered_call_reporter is not None and self._answered_call_reporter.is_enabled
 
     def report_answered_calls(self, now: float, wall_ms: int) -> None:
         """Report newly answered calls; called several times a second."""
-        if self._answered is not None:
-            self._answered.tick(now, wall_ms)
+        if self._answered_call_reporter is not None:
+            self._answered_call_reporter.tick(now, wall_ms)
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Run the once-per-second dialog sweep and clean up tombstones and profiles."""
-        if self._tracker is None or self._lifetimes is None:
+        if self._tracker is None or self._expiry_sweep is None:
             return
         store = self._tracker.store
         store.set_time(wall_ms, now)
         SteadyClock(store.table).tick(wall_ms, int(now * 1_000))
-        recovered = reclaim_leaked_slots(store.table, SCAVENGE_SLOTS)
+        recovered = reclaim_leaked_slots(store.table, LEAK_CHECK_SLOTS_PER_TICK)
         self._child.heartbeat_and_yield()
         if recovered:
             store.counters.add(SLOTS_SCAVENGED, recovered)
         self._check_sharing_tags(now)
-        is_over = self._rest.is_sweep_needed(store.wall)
+        is_over = self._sweep_schedule.is_sweep_needed(store.wall)
         stretches = CHUNKS_PER_SECOND if is_over else 1
-        if is_over and now >= self._next_at:
-            period_s = min(LONGEST_PERIOD_S, store.table.count / RECORDS_PER_SECOND)
-            self._next_at = now + period_s
-            self._lifetimes.process_due_dialogs()
+        if is_over and now >= self._next_sweep_at:
+            period_s = min(MAX_SWEEP_INTERVAL_S, store.table.count / SWEEP_RECORDS_PER_SECOND)
+            self._next_sweep_at = now + period_s
+            self._expiry_sweep.process_due_dialogs()
         if self._cluster is not None and store.rules.replicated and store.table.count:
             replicated = self._cluster.fully_replicated_version()
             before = max(replicated, self._cluster.expiry_cutoffs()[2])
@@ -369,17 +384,17 @@ class DialogMaintenance:
                 before = min(
                     before, persisted_removal_version(self._child.tables.storage.read(), DIALOGS)
                 )
-            at_once = RECORDS_PER_SECOND // TOMBSTONE_BATCH_SIZE
-            for _ in range(at_once if self._lifetimes.is_table_nearly_full else stretches):
-                self._lifetimes.sweep_tombstones(before, replicated)
+            at_once = SWEEP_RECORDS_PER_SECOND // TOMBSTONE_BATCH_SIZE
+            for _ in range(at_once if self._expiry_sweep.is_table_nearly_full else stretches):
+                self._expiry_sweep.sweep_tombstones(before, replicated)
                 self._child.heartbeat_and_yield()
-                if self._lifetimes.tombstone_cursor == 0:
+                if self._expiry_sweep.tombstone_cursor == 0:
                     break
         removed = 0
         for _ in range(stretches):
-            removed += self._lifetimes.remove_stale_profile_members()
+            removed += self._expiry_sweep.remove_stale_profile_members()
             self._child.heartbeat_and_yield()
-            if self._lifetimes.member_cursor == 0:
+            if self._expiry_sweep.member_cursor == 0:
                 break
         if removed:
             self._child.log.debug("stale profile members removed", members=removed)
@@ -390,6 +405,9 @@ class DialogMaintenance:
         After a failover, this node may have become responsible for the timers of another node's
         dialogs.
         """
-        if self._cluster is not None and self._cluster.tag_change_count() != self._tag_changes:
-            self._tag_changes = self._cluster.tag_change_count()
-            self._next_at = now + FAILOVER_SETTLE_S
+        if (
+            self._cluster is not None
+            and self._cluster.tag_change_count() != self._sharing_tag_change_count
+        ):
+            self._sharing_tag_change_count = self._cluster.tag_change_count()
+            self._next_sweep_at = now + FAILOVER_SETTLE_S

@@ -44,10 +44,10 @@ from workers.runtime.recurrence import TimerecFlagUpdater
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.registrations import OutboundRegisterScheduler
 
-SHARE_S: Final = 1.0
+HEALTH_SHARE_INTERVAL_S: Final = 1.0
 SUSPECT_PING_INTERVAL_S: Final = 1.0  # ping interval for a gateway that has not responded
 DOWN_PING_INTERVAL_S: Final = 10.0  # ping interval for a gateway that has been down for long
-LONG_DOWN_PINGS: Final = 60  # unanswered pings before the slower interval applies
+PINGS_BEFORE_SLOW_INTERVAL: Final = 60  # unanswered pings before the slower interval applies
 MAX_PINGS_PER_TICK: Final = 100  # maximum pings per loop iteration
 
 
@@ -61,21 +61,23 @@ class GatewayHealthMonitor:
         self._history = history
         self._child = child
         self._table: GatewayTable = tables.gateways
-        self._source = GatewayDefinitionSource(child.config.node.runtime_dir, tables.gateways)
+        self._definitions = GatewayDefinitionSource(child.config.node.runtime_dir, tables.gateways)
         self._node = child.config.node.id
         self._site = child.config.node.site.encode()
-        self._known = GatewayStateStore(tables.destinations, self._node, HybridClock())
+        self._state_store = GatewayStateStore(tables.destinations, self._node, HybridClock())
         # per gateway: the down state last shared within the site
         self._shared_states: dict[str, int] = {}
-        self._seen: dict[str, int] = {}  # per gateway: the version of that shared state
-        self._overtaken: set[GatewayStateRecord] = set()  # superseded operator overrides
+        self._shared_state_versions: dict[
+            str, int
+        ] = {}  # per gateway: the version of that shared state
+        self._superseded_overrides: set[GatewayStateRecord] = set()  # superseded operator overrides
         self._last_ping_at: dict[str, float] = {}
         # pings since the last response
         self._unanswered_pings: defaultdict[str, int] = defaultdict(int)
-        self._serial = 0
-        self._share_at = 0.0
-        self._acts = self._reaches = False
-        self._times = TimerecFlagUpdater()
+        self._ping_serial = 0
+        self._next_health_share_at = 0.0
+        self._is_pinging_node = self._streams_ready = False
+        self._timerec_updater = TimerecFlagUpdater()
         self._registrations = OutboundRegisterScheduler(child)
 
     def tick(self, now: float, wall_ms: int) -> None:
@@ -84,22 +86,22 @@ class GatewayHealthMonitor:
         Once a second, also exchange gateway up/down states with the other nodes and renew outbound
         registrations.
         """
-        self._reaches = self._reaches or self._can_connect()
-        if not self._reaches:
+        self._streams_ready = self._streams_ready or self._can_connect()
+        if not self._streams_ready:
             return
-        self._source.reload_if_changed(self._child.config.gateways)
-        if now >= self._share_at:
-            self._share_at = now + SHARE_S
+        self._definitions.reload_if_changed(self._child.config.gateways)
+        if now >= self._next_health_share_at:
+            self._next_health_share_at = now + HEALTH_SHARE_INTERVAL_S
             try:
                 self._share_health(wall_ms)
             except ShmError:  # retried in the next iteration
                 self._child.tables.slots.counters(self._child.slot).add(LOCK_TIMEOUTS)
-            self._times.update_active_flags(self._source, wall_ms // 1_000)
+            self._timerec_updater.update_active_flags(self._definitions, wall_ms // 1_000)
             self._registrations.start_due_registrations(
-                self._source.groups, self._acts, wall_ms // 1_000
+                self._definitions.groups, self._is_pinging_node, wall_ms // 1_000
             )
-        if self._acts:
-            self._probe(now)
+        if self._is_pinging_node:
+            self._send_due_pings(now)
 
     def _can_connect(self) -> bool:
         """Return True once TCP/TLS connections can be made; earlier pings would wrongly fail."""
@@ -108,15 +110,15 @@ class GatewayHealthMonitor:
 
     # -- OPTIONS pings ------------------------------------------------------------------------
 
-    def _probe(self, now: float) -> None:
+    def _send_due_pings(self, now: float) -> None:
         left = MAX_PINGS_PER_TICK
-        for group in self._source.groups.values():
+        for group in self._definitions.groups.values():
             for entry in group.members if group.probe_interval_s else ():
-                if left and self._is_due(entry, float(group.probe_interval_s), now):
+                if left and self._is_ping_due(entry, float(group.probe_interval_s), now):
                     self._send_ping(entry, now)
                     left -= 1
 
-    def _is_due(self, entry: GatewayEntry, interval: float, now: float) -> bool:
+    def _is_ping_due(self, entry: GatewayEntry, interval: float, now: float) -> bool:
         """Return True if a gateway should be pinged now.
 
         A down or suspect gateway is pinged more often; one that responds to calls is not pinged.
@@ -125,16 +127,16 @@ class GatewayHealthMonitor:
         if row < 0 or self._table.is_disabled(row):
             return False
         asked = self._last_ping_at.get(entry.name, -1e9)
-        in_doubt = (
+        is_suspect = (
             self._table.read_u32(row, DOWN)
             or self._table.read_u32(row, CONSECUTIVE_TIMEOUTS) >= health.FAILURES_FOR_FAST_PING
         )
-        if not in_doubt:
+        if not is_suspect:
             self._unanswered_pings[entry.name] = 0
-        if entry.probing == PROBE_NEVER or (entry.probing == PROBE_WHILE_DOWN and not in_doubt):
+        if entry.probing == PROBE_NEVER or (entry.probing == PROBE_WHILE_DOWN and not is_suspect):
             return False
-        if in_doubt:
-            patient = self._unanswered_pings[entry.name] >= LONG_DOWN_PINGS
+        if is_suspect:
+            patient = self._unanswered_pings[entry.name] >= PINGS_BEFORE_SLOW_INTERVAL
             return now - asked >= min(
                 interval, DOWN_PING_INTERVAL_S if patient else SUSPECT_PING_INTERVAL_S
             )
@@ -144,8 +146,8 @@ class GatewayHealthMonitor:
         return now - max(asked, heard) >= interval
 
     def _send_ping(self, entry: GatewayEntry, now: float) -> None:
-        self._serial += 1
-        call_id = f"probe-{self._serial}-{int(now * 1_000):x}@node{self._node}".encode()
+        self._ping_serial += 1
+        call_id = f"probe-{self._ping_serial}-{int(now * 1_000):x}@node{self._node}".encode()
         message = call_id + b"\0" + entry.name.encode()
         if send_to_call_owner(self._child, call_id, InternalMessage.PROBE, message):
             self._last_ping_at[entry.name] = now
@@ -154,30 +156,34 @@ class GatewayHealthMonitor:
     # -- other nodes --------------------------------------------------------------------------
 
     def _share_health(self, wall_ms: int) -> None:
-        known = self._known
-        self._overtaken = find_superseded_overrides(self._source, known, self._overtaken, wall_ms)
-        sync_gateway_disabled_flags(self._source, self._table, known)
-        if not self._source.groups:
-            self._acts = False
+        known = self._state_store
+        self._superseded_overrides = find_superseded_overrides(
+            self._definitions, known, self._superseded_overrides, wall_ms
+        )
+        sync_gateway_disabled_flags(self._definitions, self._table, known)
+        if not self._definitions.groups:
+            self._is_pinging_node = False
             return
         known.write_state(SITE_RECORD, b"%d" % self._node, self._site, wall_ms)
-        self._acts = self._is_active()
+        self._is_pinging_node = self._should_ping_for_site()
         found = {
             each.subject[-1]: each
             for each in known.records_of_kind(HEALTH_RECORD)
             if each.subject[0] == self._site
         }
-        for entry in unique_gateway_entries(self._source.groups):
+        for entry in unique_gateway_entries(self._definitions.groups):
             name = entry.name.encode()
             row = self._table.find_row(name)
             if row < 0:
                 continue
             down = self._table.read_u32(row, DOWN)
             other = found.get(name)
-            is_news = other is not None and other.version > self._seen.get(entry.name, 0)
+            is_newer = other is not None and other.version > self._shared_state_versions.get(
+                entry.name, 0
+            )
             # after a restart, adopt the previously shared state
             is_first = entry.name not in self._shared_states
-            if other is not None and is_news and (is_first or other.writer_node != self._node):
+            if other is not None and is_newer and (is_first or other.writer_node != self._node):
                 self._adopt_shared_state(entry.name, row, other, wall_ms)
                 down = self._table.read_u32(row, DOWN)
             elif down != self._shared_states.get(entry.name, 0):
@@ -187,7 +193,7 @@ class GatewayHealthMonitor:
                 known.write_state(HEALTH_RECORD, self._site + b"\0" + name, payload, wall_ms)
                 other = known.get(HEALTH_RECORD, self._site + b"\0" + name)
             if other is not None:
-                self._seen[entry.name] = other.version
+                self._shared_state_versions[entry.name] = other.version
             self._shared_states[entry.name] = down
 
     def _record_state_change(self, name: bytes, row: int, down: int) -> None:
@@ -199,23 +205,23 @@ class GatewayHealthMonitor:
             self._history.record_event(HistoryEvent(kind, at_ms, name, phrase=reason))
 
     def _adopt_shared_state(
-        self, name: str, row: int, found: GatewayStateRecord, wall_ms: int
+        self, name: str, row: int, record: GatewayStateRecord, wall_ms: int
     ) -> None:
         """Mark a gateway as up or down according to the health state stored for this site.
 
         That state was detected by another node of the site, or by this node before a restart.
         """
-        down, reason = found.payload[:1] == b"\1", found.payload[1:]
+        down, reason = record.payload[:1] == b"\1", record.payload[1:]
         if health.set_gateway_health(self._table, row, down, reason, wall_ms):
             state = "gateway is down" if down else "gateway is up again"
             by = (
                 "this node, before its restart"
-                if found.writer_node == self._node
+                if record.writer_node == self._node
                 else "another node"
             )
             self._child.log.notice(state, gateway=name, reason=reason, found_by=by)
 
-    def _is_active(self) -> bool:
+    def _should_ping_for_site(self) -> bool:
         """Return True if this node sends the OPTIONS pings for its site."""
         page, tag = self._child.tables.cluster, self._child.config.dialog.sharing_tag.encode()
         if page is None:
@@ -223,7 +229,8 @@ class GatewayHealthMonitor:
         if page.has_tag(tag):
             return page.is_active_for_tag(tag)
         sites = {
-            int(each.subject[0]): each.payload for each in self._known.records_of_kind(SITE_RECORD)
+            int(each.subject[0]): each.payload
+            for each in self._state_store.records_of_kind(SITE_RECORD)
         }
         return not any(
             node < self._node and sites.get(node) == self._site for node in self._live_peers()
@@ -232,12 +239,12 @@ class GatewayHealthMonitor:
     def _live_peers(self) -> set[int]:
         """Return the IDs of the other nodes that are up, from the clusterer's last status."""
         page = self._child.tables.cluster_status
-        said = page.read() if page is not None else b""
-        if not said:
+        status = page.read() if page is not None else b""
+        if not status:
             return set()
         return {
             peer["node_id"]
-            for cluster in orjson.loads(said)["clusters"]
+            for cluster in orjson.loads(status)["clusters"]
             for peer in cluster["status"]["peers"]
             if peer["next_hop"]
         }

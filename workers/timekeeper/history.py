@@ -16,7 +16,7 @@ from proxy.registrar.layout import REMOVED
 from proxy.registrar.record import binding_count
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventCategory, History, HistoryEvent
-from proxy.shm.history_codec import AT_NODE, add_answered_call, is_answered_call, join_events
+from proxy.shm.history_codec import NODE_ID_OFFSET, add_answered_call, is_answered_call, join_events
 from proxy.shm.words import get_u16, get_u32, get_u64
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
@@ -28,14 +28,15 @@ from workers.timekeeper.webhook import MAX_OPEN_FAILURES, WebhookOutboxWriter
 REOPEN_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
 EXPIRE_BATCH: Final = 1_000
 MAX_EVENTS_PER_TICK: Final = 20_000
-PAUSE_AFTER: Final = 64
-REFUSALS_SHARE: Final = 4  # rejections may fill at most 1/4 of the file per retention period
-TYPICAL_BYTES: Final = 160
-SUCCESS: Final = 200
+EVENTS_PER_CPU_YIELD: Final = 64
+# rejections may fill at most 1/4 of the file per retention period
+REJECTION_BUDGET_DIVISOR: Final = 4
+TYPICAL_EVENT_BYTES: Final = 160
+STATUS_OK: Final = 200
 MAX_REMEMBERED_CALLS: Final = 20_000  # ended calls remembered as already recorded
 CALLS_PER_MESSAGE: Final = 40  # the longest events then stay below 64 KiB
 HOUR_MS: Final = 3_600_000
-BYTES_PER_PHONE: Final = 640  # four events per day
+HISTORY_BYTES_PER_PHONE: Final = 640  # four events per day
 
 
 class EventHistoryWriter:
@@ -46,42 +47,44 @@ class EventHistoryWriter:
         settings = child.config.control
         self._path = child.config.node.runtime_dir / HISTORY_FILE
         self._node = child.config.node.id
-        self._hours = settings.history_hours
-        wanted = settings.history_bytes or BYTES_PER_PHONE * child.config.location.capacity
-        self._bytes = max(MIN_FILE_BYTES, wanted)
+        self._retention_hours = settings.history_hours
+        wanted = settings.history_bytes or HISTORY_BYTES_PER_PHONE * child.config.location.capacity
+        self._file_size_bytes = max(MIN_FILE_BYTES, wanted)
         self.webhook = WebhookOutboxWriter(child)
-        self.day = DailyMetricsSampler(child)
+        self.daily_metrics = DailyMetricsSampler(child)
         self._history: History | None = None
-        self._open_at = self._ticked_at = 0.0
-        self._failures = 0
-        self._kept: OrderedDict[tuple[bytes, int], None] = (
+        self._next_open_attempt_at = self._ticked_at = 0.0
+        self._open_failures = 0
+        self._recorded_calls: OrderedDict[tuple[bytes, int], None] = (
             OrderedDict()
         )  # ended calls, the oldest first
         self._unsent_calls: list[bytes] = []
         # A flood of rejected requests with made-up user names must not displace useful events.
-        self._left_for_refusals = self._bytes / REFUSALS_SHARE
+        self._rejection_budget_bytes = self._file_size_bytes / REJECTION_BUDGET_DIVISOR
 
     def tick(self, now: float, wall_ms: int) -> None:
         """Open the files, record queued events and expire old ones; called once a second."""
         self.webhook.tick(now)
-        self.day.tick(wall_ms // 1_000)
-        if self._hours == 0:
+        self.daily_metrics.tick(wall_ms // 1_000)
+        if self._retention_hours == 0:
             self._path.unlink(missing_ok=True)
-        elif self._history is None and now >= self._open_at:
-            self._open_at = now + REOPEN_DELAY_S
+        elif self._history is None and now >= self._next_open_attempt_at:
+            self._next_open_attempt_at = now + REOPEN_DELAY_S
             try:
                 complain = self._child.log.error
-                self._history = open_event_file(History, self._path, self._bytes, complain)
+                self._history = open_event_file(
+                    History, self._path, self._file_size_bytes, complain
+                )
             except ShmError as error:  # the previous version's timekeeper may still be writing
-                self._failures += 1
+                self._open_failures += 1
                 self._child.log.warning("cannot write history", reason=error)
         self._drain_event_queue()
         if self._history is not None:
-            share = self._bytes / REFUSALS_SHARE
-            earned = share * (now - self._ticked_at) / (self._hours * 3_600)
-            self._left_for_refusals = min(share, self._left_for_refusals + earned)
+            share = self._file_size_bytes / REJECTION_BUDGET_DIVISOR
+            earned = share * (now - self._ticked_at) / (self._retention_hours * 3_600)
+            self._rejection_budget_bytes = min(share, self._rejection_budget_bytes + earned)
             self._ticked_at = now
-            self._history.delete_older_than(wall_ms - self._hours * HOUR_MS, EXPIRE_BATCH)
+            self._history.delete_older_than(wall_ms - self._retention_hours * HOUR_MS, EXPIRE_BATCH)
 
     @property
     def _is_ready(self) -> bool:
@@ -91,7 +94,9 @@ class EventHistoryWriter:
         repeated errors.
         """
         is_settled = (
-            self._history is not None or self._hours == 0 or self._failures > MAX_OPEN_FAILURES
+            self._history is not None
+            or self._retention_hours == 0
+            or self._open_failures > MAX_OPEN_FAILURES
         )
         return is_settled and self.webhook.is_ready
 
@@ -111,7 +116,11 @@ class EventHistoryWriter:
             if body is None:
                 break
             try:
-                if self._history is not None and is_answered_call(body) and get_u16(body, AT_NODE):
+                if (
+                    self._history is not None
+                    and is_answered_call(body)
+                    and get_u16(body, NODE_ID_OFFSET)
+                ):
                     add_answered_call(self._history.ring, body)  # from a peer
                 else:
                     self._dispatch_event(HistoryEvent.decode(body))
@@ -119,7 +128,7 @@ class EventHistoryWriter:
                 continue
             finally:
                 events.consume_peeked()
-            if number % PAUSE_AFTER == 0:
+            if number % EVENTS_PER_CPU_YIELD == 0:
                 self._child.heartbeat_and_yield()
 
     def close(self) -> None:
@@ -143,7 +152,7 @@ class EventHistoryWriter:
 
     def _is_not_repeated(self, event: HistoryEvent) -> bool:
         """Return True unless the event is a repeat of a rejected request already in the history."""
-        is_refusal = event.code not in (0, SUCCESS)
+        is_refusal = event.code not in (0, STATUS_OK)
         return (
             not is_refusal
             or self._history is None
@@ -152,17 +161,17 @@ class EventHistoryWriter:
 
     def _store_event(self, event: HistoryEvent) -> None:
         if event.category == EventCategory.FAILURES:
-            self.day.failures += event.times
+            self.daily_metrics.failures += event.times
         if self._history is None:
             return
-        is_refusal = event.code not in (0, SUCCESS)
-        if is_refusal and self._left_for_refusals <= 0:
+        is_refusal = event.code not in (0, STATUS_OK)
+        if is_refusal and self._rejection_budget_bytes <= 0:
             return
         if event.node == 0:
             event = event._replace(node=self._child.config.node.id)
             self._replicate_event(event.encode())
         if self._history.add(event) and is_refusal:
-            self._left_for_refusals -= TYPICAL_BYTES
+            self._rejection_budget_bytes -= TYPICAL_EVENT_BYTES
 
     def _replicate_event(self, body: bytes) -> None:
         if self._child.clusterer_mailbox is not None:
@@ -179,7 +188,7 @@ class EventHistoryWriter:
         if is_answered_call(body):
             if add_answered_call(self._history.ring, body):
                 self._unsent_calls.append(body)
-        elif self._is_new((key, get_u64(payload, AT_CREATED))):
+        elif self._is_call_unrecorded((key, get_u64(payload, AT_CREATED))):
             event = HistoryEvent.decode(body)
             if event.refuser or event.code not in (401, 407):  # a challenged INVITE is sent again
                 self._store_event(event._replace(node=0))
@@ -195,21 +204,21 @@ class EventHistoryWriter:
             if not mailbox.put(bytes((InternalMessage.EVENTS,)) + join_events(batch)):
                 self._child.tables.slots.counters(self._child.slot).add(EVENTS_LOST, len(batch))
 
-    def _is_new(self, call: tuple[bytes, int]) -> bool:
+    def _is_call_unrecorded(self, call: tuple[bytes, int]) -> bool:
         """Return True the first time that an unanswered call is seen.
 
         The sweep reports the same call repeatedly until its dialog is removed.
         """
-        if call in self._kept:
+        if call in self._recorded_calls:
             return False
-        self._kept[call] = None
-        if len(self._kept) > MAX_REMEMBERED_CALLS:
-            self._kept.popitem(last=False)
+        self._recorded_calls[call] = None
+        if len(self._recorded_calls) > MAX_REMEMBERED_CALLS:
+            self._recorded_calls.popitem(last=False)
         return True
 
 
 def expired_binding_events(
-    aor: bytes, payload: bytes | None, horizon: BindingExpiryCutoffs
+    aor: bytes, payload: bytes | None, cutoffs: BindingExpiryCutoffs
 ) -> list[HistoryEvent]:
     """Return an expiry event for each expired binding in an address of record's entry."""
     if payload is None or binding_count(payload) < 0:
@@ -217,5 +226,5 @@ def expired_binding_events(
     return [
         expiry_event(aor, one)
         for one in bindings_in(payload)
-        if not one.flags & REMOVED and horizon.is_expired(one.expires, one.origin)
+        if not one.flags & REMOVED and cutoffs.is_expired(one.expires, one.origin)
     ]

@@ -24,12 +24,12 @@ from workers.system.kernel_sockets import (
     receive_queue_bytes,
 )
 
-SAMPLE_S: Final = 0.2  # queues fill and empty in less than a second
-LOAD_S: Final = 1.0
+QUEUE_SAMPLE_INTERVAL_S: Final = 0.2  # queues fill and empty in less than a second
+CPU_SAMPLE_INTERVAL_S: Final = 1.0
 # the pipe algorithms that use these samples
 LOAD_BASED_ALGORITHMS: Final = (algorithms.NETWORK, algorithms.FEEDBACK)
-EXPIRE_S: Final = 10.0
-STAT: Final = Path("/proc/stat")
+PIPE_EXPIRY_INTERVAL_S: Final = 10.0
+PROC_STAT_PATH: Final = Path("/proc/stat")
 
 
 class CpuTicks(NamedTuple):
@@ -64,36 +64,36 @@ class SystemLoadSampler:
     def __init__(self, child: ChildProcessContext) -> None:
         self._pipes = child.tables.pipes
         self._child = child
-        self._ticks = parse_cpu_ticks(read_proc_file(STAT))
+        self._last_cpu_ticks = parse_cpu_ticks(read_proc_file(PROC_STAT_PATH))
         self._load = 0.0
-        self._load_at = 0.0
-        self._expire_at = 0.0
-        self._courses: dict[bytes, PidControllerState] = {}
+        self._next_cpu_sample_at = 0.0
+        self._next_pipe_expiry_at = 0.0
+        self._pid_states: dict[bytes, PidControllerState] = {}
         self.is_needed = False
 
     def tick(self, now: float) -> None:
         """Sample the receive queues and, once a second, the CPU load, if a pipe needs them."""
-        if now >= self._expire_at:
-            self._expire_at = now + EXPIRE_S
+        if now >= self._next_pipe_expiry_at:
+            self._next_pipe_expiry_at = now + PIPE_EXPIRY_INTERVAL_S
             self._pipes.remove_idle_pipes(int(now * 1_000))
-        if now >= self._load_at:
+        if now >= self._next_cpu_sample_at:
             self.is_needed = any(
                 pipe_view.has_pipe_with_algorithm(self._pipes, each)
                 for each in LOAD_BASED_ALGORITHMS
             )
             if not self.is_needed:
-                self._load_at = now + LOAD_S
+                self._next_cpu_sample_at = now + CPU_SAMPLE_INTERVAL_S
         if self.is_needed:
             self._sample(now)
 
     def _sample(self, now: float) -> None:
         names = {format_proc_net_address(listener) for listener in self._child.config.listen.udp}
         waiting = sum(receive_queue_bytes(read_proc_file(path), names) for path in QUEUES)
-        if now >= self._load_at:
-            self._load_at = now + LOAD_S
-            ticks = parse_cpu_ticks(read_proc_file(STAT))
-            self._load = cpu_load_between(self._ticks, ticks)
-            self._ticks = ticks
+        if now >= self._next_cpu_sample_at:
+            self._next_cpu_sample_at = now + CPU_SAMPLE_INTERVAL_S
+            ticks = parse_cpu_ticks(read_proc_file(PROC_STAT_PATH))
+            self._load = cpu_load_between(self._last_cpu_ticks, ticks)
+            self._last_cpu_ticks = ticks
             self.update_feedback_pipes(self._load, int(now * 1_000))
         pipe_view.store_load_sample(self._pipes, self._load, waiting, int(now * 1_000))
 
@@ -103,17 +103,19 @@ class SystemLoadSampler:
         One step of a PID controller moves the CPU load towards the pipe's configured limit.
         """
         gains = pipe_view.get_pid_gains(self._pipes)
-        courses: dict[bytes, PidControllerState] = {}
+        pid_states: dict[bytes, PidControllerState] = {}
         for pipe in pipe_view.list_pipes(self._pipes, now_ms, algorithms.FEEDBACK):
-            course = self._courses.get(pipe.name) or pid_state_from_drop_rate(gains, pipe.drop_rate)
-            rate, courses[pipe.name] = run_pid_step(gains, pipe.limit / 100, load, course)
+            course = self._pid_states.get(pipe.name) or pid_state_from_drop_rate(
+                gains, pipe.drop_rate
+            )
+            rate, pid_states[pipe.name] = run_pid_step(gains, pipe.limit / 100, load, course)
             pipe_view.set_drop_rate(self._pipes, pipe.name, rate)
-        self._courses = courses
+        self._pid_states = pid_states
 
 
-PERIOD_S: Final = 1.0
-LONG_WINDOW: Final = 600  # periods
-SHORT_WINDOW: Final = 60
+PROCESS_SAMPLE_INTERVAL_S: Final = 1.0
+TEN_MINUTE_SAMPLES: Final = 600  # periods
+ONE_MINUTE_SAMPLES: Final = 60
 
 
 class CpuUsage(NamedTuple):
@@ -126,22 +128,26 @@ class CpuUsage(NamedTuple):
 class CpuUsageAverage:
     """Moving average of CPU usage over a fixed number of samples."""
 
-    def __init__(self, most: int, workers: int, all: int) -> None:
-        self.columns = workers, all  # the gauges that publish it
-        self._most = most
-        self._shares: deque[CpuUsage] = deque()
+    def __init__(self, window_size: int, workers: int, all: int) -> None:
+        self.gauge_columns = workers, all  # the gauges that publish it
+        self._window_size = window_size
+        self._samples: deque[CpuUsage] = deque()
         self._sums = [0.0, 0.0]
 
-    def add_sample(self, share: CpuUsage) -> None:
+    def add_sample(self, usage: CpuUsage) -> None:
         """Add a sample, dropping the oldest one if the window is full."""
-        gone = self._shares.popleft() if len(self._shares) == self._most else CpuUsage(0.0, 0.0)
-        self._shares.append(share)
-        self._sums = [a + b - c for a, b, c in zip(self._sums, share, gone, strict=True)]
+        gone = (
+            self._samples.popleft()
+            if len(self._samples) == self._window_size
+            else CpuUsage(0.0, 0.0)
+        )
+        self._samples.append(usage)
+        self._sums = [a + b - c for a, b, c in zip(self._sums, usage, gone, strict=True)]
 
     @property
     def percentages(self) -> list[int]:
         """The current averages in whole percent: workers, then all processes."""
-        return [round(each / max(len(self._shares), 1)) for each in self._sums]
+        return [round(each / max(len(self._samples), 1)) for each in self._sums]
 
 
 def cpu_time_ns(pid: int) -> int:
@@ -153,9 +159,9 @@ def cpu_time_ns(pid: int) -> int:
         return 0
 
 
-def mean(shares: list[float]) -> float:
+def mean(values: list[float]) -> float:
     """Return the arithmetic mean, or 0 for an empty list."""
-    return sum(shares) / len(shares) if shares else 0.0
+    return sum(values) / len(values) if values else 0.0
 
 
 class ProcessCpuSampler:
@@ -165,47 +171,47 @@ class ProcessCpuSampler:
         self, child: ChildProcessContext, time_of: Callable[[int], int] = cpu_time_ns
     ) -> None:
         self._child = child
-        self._time_of = time_of
-        self._slots = child.tables.slots
-        self._counters = self._slots.counters(child.slot)
-        self._used: dict[int, int] = {}  # CPU time by PID
+        self._read_cpu_time_ns = time_of
+        self._process_table = child.tables.slots
+        self._counters = self._process_table.counters(child.slot)
+        self._cpu_ns_by_pid: dict[int, int] = {}  # CPU time by PID
         self._averages = (
             CpuUsageAverage(1, counters.LOAD, counters.LOAD_ALL),
-            CpuUsageAverage(SHORT_WINDOW, counters.LOAD1M, counters.LOAD1M_ALL),
-            CpuUsageAverage(LONG_WINDOW, counters.LOAD10M, counters.LOAD10M_ALL),
+            CpuUsageAverage(ONE_MINUTE_SAMPLES, counters.LOAD1M, counters.LOAD1M_ALL),
+            CpuUsageAverage(TEN_MINUTE_SAMPLES, counters.LOAD10M, counters.LOAD10M_ALL),
         )
-        self._at = 0.0
+        self._last_sample_at = 0.0
 
     def tick(self, now: float) -> None:
         """Take a sample and update the load gauges, at most once a second."""
-        passed = now - self._at
-        if passed < PERIOD_S:
+        elapsed_s = now - self._last_sample_at
+        if elapsed_s < PROCESS_SAMPLE_INTERVAL_S:
             return
-        self._at = now
-        self._sample(passed)
+        self._last_sample_at = now
+        self._sample(elapsed_s)
         for average in self._averages:
-            for column, value in zip(average.columns, average.percentages, strict=True):
+            for column, value in zip(average.gauge_columns, average.percentages, strict=True):
                 self._counters.set(column, value)
         used = self._child.tables.location.used_bytes
         if used > self._counters.get(counters.SHMEM_MAX_USED_SIZE):
             self._counters.set(counters.SHMEM_MAX_USED_SIZE, used)
 
-    def _sample(self, passed: float) -> None:
+    def _sample(self, elapsed_s: float) -> None:
         """Measure each process's CPU usage since the last sample and add it to the moving averages.
 
         A process that has just started is first included in the next sample.
         """
-        before, self._used = self._used, {}
-        workers, everybody = [], []
-        for row, pid in self._slots.pids().items():
-            used = self._used[pid] = self._time_of(pid)
+        before, self._cpu_ns_by_pid = self._cpu_ns_by_pid, {}
+        workers, all_processes = [], []
+        for row, pid in self._process_table.pids().items():
+            used = self._cpu_ns_by_pid[pid] = self._read_cpu_time_ns(pid)
             if pid not in before or used < before[pid]:  # new, or gone
                 continue
-            share = 100 * (used - before[pid]) / 1e9 / passed
-            everybody.append(share)
+            share = 100 * (used - before[pid]) / 1e9 / elapsed_s
+            all_processes.append(share)
             if row >= FIRST_WORKER_ROW:
                 workers.append(share)
-        if everybody:
-            share_now = CpuUsage(mean(workers), mean(everybody))
+        if all_processes:
+            share_now = CpuUsage(mean(workers), mean(all_processes))
             for average in self._averages:
                 average.add_sample(share_now)

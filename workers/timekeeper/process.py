@@ -37,17 +37,19 @@ from workers.timekeeper.cdr_probe import CdrFileProbe
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.gateways import GatewayHealthMonitor
 from workers.timekeeper.history import EventHistoryWriter, expired_binding_events
-from workers.timekeeper.load import SAMPLE_S, ProcessCpuSampler, SystemLoadSampler
+from workers.timekeeper.load import QUEUE_SAMPLE_INTERVAL_S, ProcessCpuSampler, SystemLoadSampler
 from workers.timekeeper.sweep_schedule import SweepSchedule
 
 TICK_INTERVAL_S: Final = 1.0
 SWEEP_BATCH: Final = 64  # keys per chunk
 TOMBSTONE_BATCH: Final = 200  # records per chunk; they must be copied to be inspected
-RECORDS_PER_SECOND: Final = 20_000  # sweep rate: a large table is swept less often than a small one
-LONGEST_PERIOD_S: Final = 10.0
-SCAVENGE_SLOTS: Final = 1_000
-MAX_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF  # version horizon when nothing has to be replicated
-ALARM_S: Final = 60.0  # minimum interval between log lines about the same condition
+# sweep rate: a large table is swept less often than a small one
+SWEEP_RECORDS_PER_SECOND: Final = 20_000
+MAX_SWEEP_INTERVAL_S: Final = 10.0
+LEAK_CHECK_SLOTS_PER_TICK: Final = 1_000
+# version horizon when nothing has to be replicated
+MAX_RECORD_VERSION: Final = 0xFFFF_FFFF_FFFF_FFFF
+ERROR_LOG_INTERVAL_S: Final = 60.0  # minimum interval between log lines about the same condition
 
 
 def run(child: ChildProcessContext) -> int:
@@ -76,7 +78,7 @@ def run(child: ChildProcessContext) -> int:
             cdr_probe.tick(now)
         has_gateways = child.config.gateways or child.tables.gateways.snapshot_generation
         if gauge.is_needed or has_gateways or dialogs.reports_answered_calls:
-            return int(SAMPLE_S * 1_000)
+            return int(QUEUE_SAMPLE_INTERVAL_S * 1_000)
         return max(1, ceil(1_000 * (next_turn - time.monotonic())))
 
     return run_periodic_loop(child, turn)
@@ -92,15 +94,15 @@ class TableSweeper:
         self._history = history
         self._table: LocationTable = child.tables.location
         self._counters = child.tables.slots.counters(child.slot)
-        self._replicated = child.config.is_content_replicated("location")
-        self._graves = TombstoneCollector(self._table)
-        self._rest = SweepSchedule(child, self._table)
-        self._next_at = self._graves_at = 0.0
-        self._alarms = ErrorCounterLogger(child)
+        self._is_location_replicated = child.config.is_content_replicated("location")
+        self._tombstone_collector = TombstoneCollector(self._table)
+        self._sweep_schedule = SweepSchedule(child, self._table)
+        self._next_sweep_at = self._next_tombstone_sweep_at = 0.0
+        self._error_logger = ErrorCounterLogger(child)
 
     def tick(self, now: float, now_wall: int) -> None:
-        """Run the once-per-second sweeps and log any alarms."""
-        recovered = reclaim_leaked_slots(self._table, SCAVENGE_SLOTS)
+        """Remove expired records from the shared tables and log errors; runs once a second."""
+        recovered = reclaim_leaked_slots(self._table, LEAK_CHECK_SLOTS_PER_TICK)
         self._child.heartbeat_and_yield()
         if recovered:
             self._counters.add(counters.SLOTS_SCAVENGED, recovered)
@@ -112,34 +114,34 @@ class TableSweeper:
             0 if dialogs is None else dialogs.recovered_lock_count
         )
         self._counters.set(counters.REPAIRS, repairs)
-        self._alarms.tick(now)
+        self._error_logger.tick(now)
         self._child.heartbeat_and_yield()
-        if now >= self._next_at:
-            period_s = min(LONGEST_PERIOD_S, self._table.count / RECORDS_PER_SECOND)
-            self._next_at = now + max(TICK_INTERVAL_S, period_s) - TICK_INTERVAL_S / 2
-            is_over = self._rest.is_sweep_needed(now_wall)
+        if now >= self._next_sweep_at:
+            period_s = min(MAX_SWEEP_INTERVAL_S, self._table.count / SWEEP_RECORDS_PER_SECOND)
+            self._next_sweep_at = now + max(TICK_INTERVAL_S, period_s) - TICK_INTERVAL_S / 2
+            is_over = self._sweep_schedule.is_sweep_needed(now_wall)
             if is_over:
                 self.remove_expired_bindings(now_wall)
-            if is_over or now >= self._graves_at:
-                self._graves_at = now + LONGEST_PERIOD_S
+            if is_over or now >= self._next_tombstone_sweep_at:
+                self._next_tombstone_sweep_at = now + MAX_SWEEP_INTERVAL_S
                 self.sweep_tombstones(now_wall)
-                self._sweep_destinations(now_wall)
+                self._sweep_gateway_states(now_wall)
             self.expire_lookup_cache(now_wall)
             self.sweep_script_tables()
 
     def sweep_tombstones(self, now_wall: int) -> None:
         """Purge records of deleted registrations (tombstones) if they crowd the location table."""
-        before = self._horizon(now_wall).tombstone_cutoff
-        for _ in range(RECORDS_PER_SECOND // TOMBSTONE_BATCH):
-            self._graves.scan_next_batch(before, TOMBSTONE_BATCH)
+        before = self._expiry_cutoffs(now_wall).tombstone_cutoff
+        for _ in range(SWEEP_RECORDS_PER_SECOND // TOMBSTONE_BATCH):
+            self._tombstone_collector.scan_next_batch(before, TOMBSTONE_BATCH)
             self._child.heartbeat_and_yield()
-            if not self._graves.is_scanning:
+            if not self._tombstone_collector.is_scanning:
                 break
-        if self._graves.dropped_early:
-            self._counters.add(counters.REMOVALS_FORGOTTEN, self._graves.dropped_early)
-            self._graves.dropped_early = 0
+        if self._tombstone_collector.dropped_early:
+            self._counters.add(counters.REMOVALS_FORGOTTEN, self._tombstone_collector.dropped_early)
+            self._tombstone_collector.dropped_early = 0
 
-    def _sweep_destinations(self, now_wall: int) -> None:
+    def _sweep_gateway_states(self, now_wall: int) -> None:
         """Purge deleted gateway state records once every node has received the deletion."""
         tables, before = self._child.tables, self._replicated_version(DESTINATIONS)
         try:
@@ -153,15 +155,15 @@ class TableSweeper:
         me, grace_s = self._child.config.node.id, 0
         if tables.cluster is not None:
             me, grace_s, _ = tables.cluster.expiry_cutoffs()
-        horizon = me, grace_s, self._replicated_version(TABLES)
+        cutoffs = me, grace_s, self._replicated_version(TABLES)
         for records in tables.scripts.values():
             try:
                 script_table.delete_expired_records(
-                    records, horizon, time.time_ns() // 1_000_000, self._child.heartbeat_and_yield
+                    records, cutoffs, time.time_ns() // 1_000_000, self._child.heartbeat_and_yield
                 )
             except LockTimeout:  # the next sweep finds them again
                 self._counters.add(counters.LOCK_TIMEOUTS)
-            reclaim_leaked_slots(records, SCAVENGE_SLOTS)
+            reclaim_leaked_slots(records, LEAK_CHECK_SLOTS_PER_TICK)
 
     def _replicated_version(self, content: str) -> int:
         """Return the record version up to which all cluster nodes have received a table's changes.
@@ -171,7 +173,7 @@ class TableSweeper:
         """
         nodes = self._child.tables.cluster
         if nodes is None or not self._child.config.is_content_replicated(content):
-            return MAX_VERSION
+            return MAX_RECORD_VERSION
         return min(nodes.fully_replicated_version(), nodes.expiry_cutoffs()[2])
 
     def expire_lookup_cache(self, now_wall: int) -> None:
@@ -183,54 +185,54 @@ class TableSweeper:
             for key in keys:
                 self._expire_cache_entry(access.answers, key, now_wall)
             self._child.heartbeat_and_yield()
-        reclaim_leaked_slots(access.answers, SCAVENGE_SLOTS)
+        reclaim_leaked_slots(access.answers, LEAK_CHECK_SLOTS_PER_TICK)
 
-    def _expire_cache_entry(self, answers: QueryCacheTable, key: bytes, now_wall: int) -> None:
-        stamp = answers.read_with_stamp(key)[1]
+    def _expire_cache_entry(self, cache: QueryCacheTable, key: bytes, now_wall: int) -> None:
+        stamp = cache.read_with_stamp(key)[1]
         try:
-            if answers.expires_at(key) <= now_wall:
-                answers.commit(key, stamp, None, 0, 0)
+            if cache.expires_at(key) <= now_wall:
+                cache.commit(key, stamp, None, 0, 0)
         except LockTimeout:  # the next sweep finds it again
             self._counters.add(counters.LOCK_TIMEOUTS)
 
     def remove_expired_bindings(self, now_wall: int) -> int:
         """Remove all expired bindings and return how many there were."""
         expired = 0
-        horizon = self._horizon(now_wall)
+        cutoffs = self._expiry_cutoffs(now_wall)
         for keys in iter_batches(partial(self._table.scan_expired, now_wall), SWEEP_BATCH):
             for key in keys:
-                expired += self._expire(key, horizon)
+                expired += self._expire_aor_bindings(key, cutoffs)
             self._child.heartbeat_and_yield()
         self._counters.add(counters.USRLOC_LOCATION_EXPIRES, expired)
         return expired
 
-    def _horizon(self, now_wall: int) -> BindingExpiryCutoffs:
+    def _expiry_cutoffs(self, now_wall: int) -> BindingExpiryCutoffs:
         """Return the cutoffs up to which location records may be purged.
 
         Bindings may be purged once they have expired, and tombstones once every node and database
         has received them.
         """
         config, tables = self._child.config, self._child.tables
-        horizon = standalone_expiry_cutoffs(config.node.id, now_wall)
-        if tables.cluster is not None and self._replicated:
+        cutoffs = standalone_expiry_cutoffs(config.node.id, now_wall)
+        if tables.cluster is not None and self._is_location_replicated:
             node, grace, before = tables.cluster.expiry_cutoffs(
                 config.location.sharing_tag.encode()
             )
-            horizon = BindingExpiryCutoffs(node, now_wall, grace, before)
+            cutoffs = BindingExpiryCutoffs(node, now_wall, grace, before)
         if config.storage.mode in MIRRORED_MODES:
             before = min(
-                horizon.tombstone_cutoff, persisted_removal_version(tables.storage.read(), LOCATION)
+                cutoffs.tombstone_cutoff, persisted_removal_version(tables.storage.read(), LOCATION)
             )
-            horizon = horizon._replace(tombstone_cutoff=before)
-        return horizon
+            cutoffs = cutoffs._replace(tombstone_cutoff=before)
+        return cutoffs
 
-    def _expire(self, key: bytes, horizon: BindingExpiryCutoffs) -> int:
+    def _expire_aor_bindings(self, key: bytes, cutoffs: BindingExpiryCutoffs) -> int:
         # first, so that it is repeated if this process is killed here
         if self._history is not None:
-            for event in expired_binding_events(key, self._table.read(key), horizon):
+            for event in expired_binding_events(key, self._table.read(key), cutoffs):
                 self._history.record_event(event)
         try:
-            return expire_bindings(self._table, key, horizon)
+            return expire_bindings(self._table, key, cutoffs)
         except LockTimeout:  # the next sweep finds it again
             self._counters.add(counters.LOCK_TIMEOUTS)
             return 0
@@ -244,11 +246,11 @@ class ErrorCounterLogger:
     """
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self._slots = child.tables.slots
+        self._process_table = child.tables.slots
         self._table: LocationTable = child.tables.location
         self._log = child.log
-        self._told: dict[int, tuple[int, float]] = {
-            column: (self._slots.counter_total(column), -ALARM_S)
+        self._last_logged: dict[int, tuple[int, float]] = {
+            column: (self._process_table.counter_total(column), -ERROR_LOG_INTERVAL_S)
             for column in (
                 counters.TABLE_FULL,
                 counters.TRANSACTIONS_REFUSED,
@@ -285,12 +287,12 @@ class ErrorCounterLogger:
 
         Return 0 if it was logged less than a minute ago. A nonzero result counts as logged.
         """
-        total = self._slots.counter_total(column)
-        told, at = self._told[column]
-        if total < told:  # it was reset
-            told = 0
-            self._told[column] = told, at
-        if total == told or now - at < ALARM_S:
+        total = self._process_table.counter_total(column)
+        logged, at = self._last_logged[column]
+        if total < logged:  # it was reset
+            logged = 0
+            self._last_logged[column] = logged, at
+        if total == logged or now - at < ERROR_LOG_INTERVAL_S:
             return 0
-        self._told[column] = total, now
-        return total - told
+        self._last_logged[column] = total, now
+        return total - logged

@@ -30,7 +30,7 @@ from proxy.shm.gateway_table import (
     REGISTRATION_STATE,
 )
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.gateways import Groups, unique_gateway_entries
+from workers.runtime.gateways import GatewaySetsByName, unique_gateway_entries
 from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
 
 REFRESH_MARGIN: Final = 0.1  # fraction of the lifetime left when a registration is refreshed
@@ -47,29 +47,35 @@ class OutboundRegisterScheduler:
         self._child = child
         self._table = child.tables.gateways
         # by gateway: registrations that may be active
-        self._sent: dict[str, GatewayRegistration] = {}
+        self._sent_registrations: dict[str, GatewayRegistration] = {}
 
-    def start_due_registrations(self, groups: Groups, acts: bool, wall: int) -> None:
+    def start_due_registrations(
+        self, groups: GatewaySetsByName, is_active_node: bool, wall: int
+    ) -> None:
         """Start the due registrations and unregistrations that this node is responsible for."""
         wanted = {entry.name: entry for entry in unique_gateway_entries(groups) if entry.register}
-        for name in self._sent.keys() - wanted.keys():
-            self._unregister_old_account(self._sent.pop(name))
+        for name in self._sent_registrations.keys() - wanted.keys():
+            self._unregister_old_account(self._sent_registrations.pop(name))
         left = MAX_REGISTERS_PER_TICK
         for entry in wanted.values():
             row = self._table.find_row(entry.name.encode())
             if row < 0 or not left:
                 continue
-            if not self._is_responsible(entry, acts):
+            if not self._is_responsible(entry, is_active_node):
                 self._table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
-                self._sent.pop(entry.name, None)
+                self._sent_registrations.pop(entry.name, None)
             elif self._table.is_disabled(row):
                 left -= self._unregister(entry, row, wall)
             else:
                 left -= self._register(entry, row, wall)
 
-    def _is_responsible(self, entry: GatewayEntry, acts: bool) -> bool:
+    def _is_responsible(self, entry: GatewayEntry, is_active_node: bool) -> bool:
         page, tag = self._child.tables.cluster, entry.tag.encode()
-        return page.is_active_for_tag(tag) if page is not None and page.has_tag(tag) else acts
+        return (
+            page.is_active_for_tag(tag)
+            if page is not None and page.has_tag(tag)
+            else is_active_node
+        )
 
     def _register(self, entry: GatewayEntry, row: int, wall: int) -> bool:
         """Send an outbound REGISTER to a gateway if one is needed, and return True if so.
@@ -77,9 +83,9 @@ class OutboundRegisterScheduler:
         One is needed for the first registration, a refresh, a retry after a failure, or changed
         account settings.
         """
-        before, wanted = self._sent.get(entry.name), self._registration(entry)
+        before, wanted = self._sent_registrations.get(entry.name), self._build_registration(entry)
         is_new = self._table.read_u64(row, REGISTRATION_HASH) != _account_hash(wanted.entry)
-        if not is_new and not self._is_due(row, wall):
+        if not is_new and not self._is_register_due(row, wall):
             return False
         if before is not None and before.binding_identity != wanted.binding_identity:
             self._unregister_old_account(before)
@@ -87,10 +93,10 @@ class OutboundRegisterScheduler:
             before is not None and self._table.read_u32(row, REGISTRATION_STATE) in FAILED_STATES
         )
         attempt = 1 + before.attempt if before is not None and has_failed and not is_new else 1
-        self._send(wanted._replace(attempt=attempt), row, REGISTERING, wall)
+        self._send_register(wanted._replace(attempt=attempt), row, REGISTERING, wall)
         return True
 
-    def _is_due(self, row: int, wall: int) -> bool:
+    def _is_register_due(self, row: int, wall: int) -> bool:
         state = self._table.read_u32(row, REGISTRATION_STATE)
         sent_at = self._table.read_u64(row, REGISTERED_AT)
         if state in {NOT_REGISTERED, *UNREGISTERING_STATES}:
@@ -109,29 +115,29 @@ class OutboundRegisterScheduler:
         if state == NOT_REGISTERED:
             return False
         if state != REGISTERED:
-            patience = RETRY_DELAY_S if state in FAILED_STATES else IN_PROGRESS_TIMEOUT_S
-            if wall < self._table.read_u64(row, REGISTERED_AT) + patience:
+            wait_s = RETRY_DELAY_S if state in FAILED_STATES else IN_PROGRESS_TIMEOUT_S
+            if wall < self._table.read_u64(row, REGISTERED_AT) + wait_s:
                 return False
             if wall >= self._table.read_u64(row, REGISTERED_UNTIL):
                 self._table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
                 return False
-        wanted = self._sent.get(entry.name) or self._registration(entry)
-        self._send(wanted.unregistration, row, UNREGISTERING, wall)
+        wanted = self._sent_registrations.get(entry.name) or self._build_registration(entry)
+        self._send_register(wanted.unregistration, row, UNREGISTERING, wall)
         return True
 
-    def _unregister_old_account(self, before: GatewayRegistration) -> None:
+    def _unregister_old_account(self, previous: GatewayRegistration) -> None:
         """Unregister a carrier account that was changed or removed in the configuration.
 
         There is no retry: if the request fails, the binding at the carrier simply expires.
         """
-        row = self._table.find_row(before.entry.name.encode())
-        cseq = before.cseq + CSEQ_STEP
+        row = self._table.find_row(previous.entry.name.encode())
+        cseq = previous.cseq + CSEQ_STEP
         if row >= 0:
             self._table.write_u32(row, REGISTER_CSEQ, cseq)
             self._table.write_u32(row, REGISTRATION_STATE, NOT_REGISTERED)
-        self._send_to_worker(before.unregistration._replace(cseq=cseq))
+        self._send_to_worker(previous.unregistration._replace(cseq=cseq))
 
-    def _registration(self, entry: GatewayEntry) -> GatewayRegistration:
+    def _build_registration(self, entry: GatewayEntry) -> GatewayRegistration:
         started = self._child.tables.slots.read_row(0).started_at
         call_id = (
             f"register-{started:x}-{entry.name.encode().hex()}@node{self._child.config.node.id}"
@@ -139,28 +145,30 @@ class OutboundRegisterScheduler:
         entry = entry._replace(registrar=entry.registrar or entry.uri)
         return GatewayRegistration(call_id, 0, 1, entry)
 
-    def _send(self, wanted: GatewayRegistration, row: int, state: int, wall: int) -> None:
+    def _send_register(
+        self, registration: GatewayRegistration, row: int, state: int, wall: int
+    ) -> None:
         """Ask a worker to send an outbound REGISTER.
 
         The registration state is set first, so that it cannot overwrite the worker's result.
         """
         table = self._table
         before = table.read_u32(row, REGISTRATION_STATE)
-        wanted = wanted._replace(cseq=table.read_u32(row, REGISTER_CSEQ) + CSEQ_STEP)
-        table.write_u32(row, REGISTER_CSEQ, wanted.cseq)
+        registration = registration._replace(cseq=table.read_u32(row, REGISTER_CSEQ) + CSEQ_STEP)
+        table.write_u32(row, REGISTER_CSEQ, registration.cseq)
         table.write_u32(row, REGISTRATION_STATE, state)
-        if not self._send_to_worker(wanted):
+        if not self._send_to_worker(registration):
             table.write_u32(row, REGISTRATION_STATE, before)
             return
         table.write_u64(row, REGISTERED_AT, wall)
-        if wanted.entry.register:
-            table.write_u64(row, REGISTRATION_HASH, _account_hash(wanted.entry))
-            self._sent[wanted.entry.name] = wanted
+        if registration.entry.register:
+            table.write_u64(row, REGISTRATION_HASH, _account_hash(registration.entry))
+            self._sent_registrations[registration.entry.name] = registration
 
-    def _send_to_worker(self, wanted: GatewayRegistration) -> bool:
-        call_id = wanted.call_id.encode()
+    def _send_to_worker(self, registration: GatewayRegistration) -> bool:
+        call_id = registration.call_id.encode()
         return send_to_call_owner(
-            self._child, call_id, InternalMessage.REGISTER, wanted.encoded_message
+            self._child, call_id, InternalMessage.REGISTER, registration.encoded_message
         )
 
 

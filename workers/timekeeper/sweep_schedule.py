@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from proxy.shm.table import SharedHashTable
     from workers.runtime.child import ChildProcessContext
 
-BUCKETS: Final = 4_096  # hash buckets scanned per chunk
+BUCKETS_PER_CHUNK: Final = 4_096  # hash buckets scanned per chunk
 
 
 class SweepSchedule:
@@ -23,8 +23,8 @@ class SweepSchedule:
     def __init__(self, child: ChildProcessContext, table: SharedHashTable) -> None:
         self._child = child
         self._table = table
-        self._head = -1  # change ring position at the last check
-        self._due_at = -1  # earliest record deadline; -1 if unknown
+        self._last_change_position = -1  # change ring position at the last check
+        self._earliest_expiry_at = -1  # earliest record deadline; -1 if unknown
 
     def is_sweep_needed(self, now: int) -> bool:
         """Return True if the table may contain expired records and should be scanned.
@@ -32,17 +32,17 @@ class SweepSchedule:
         `now` must be in the same time unit as the table's expiry times.
         """
         head = self._child.tables.changes.head_position
-        if head != self._head:
-            self._head, self._due_at = head, -1
+        if head != self._last_change_position:
+            self._last_change_position, self._earliest_expiry_at = head, -1
             return True
-        if self._due_at < 0:
-            self._due_at = self._earliest_deadline()
-        return now >= self._due_at
+        if self._earliest_expiry_at < 0:
+            self._earliest_expiry_at = self._earliest_deadline()
+        return now >= self._earliest_expiry_at
 
     def _earliest_deadline(self) -> int:
         first, cursor = NEVER, -1
         while cursor:
-            found, cursor = earliest_expiry(self._table, max(cursor, 0), BUCKETS)
+            found, cursor = earliest_expiry(self._table, max(cursor, 0), BUCKETS_PER_CHUNK)
             first = min(first, found)
             self._child.heartbeat_and_yield()
         return first

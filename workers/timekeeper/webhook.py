@@ -22,7 +22,7 @@ from proxy.dialog.store import DialogStore
 from proxy.errors import ShmError
 from proxy.limits.counters import WEBHOOK_DROPPED
 from proxy.shm.change_reader import ChangeReader
-from proxy.shm.changes import OVERRUN, READ, WAITING
+from proxy.shm.changes import ENTRY_OVERWRITTEN, ENTRY_RECORD_CHANGED, NO_ENTRY_YET
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.outbox import ID_BYTES, EventOutbox
@@ -43,7 +43,7 @@ SCAN_BATCH: Final = 500  # records read per chunk
 # per tick, so that floods of rejected requests do not displace other events
 MAX_REJECTIONS_PER_TICK: Final = 200
 MAX_REMEMBERED_EVENTS: Final = 20_000  # IDs of the events that the policy has got
-LATE_MS: Final = 10_000  # maximum delay between a call's answer and its detection
+MAX_ANSWER_DETECTION_MS: Final = 10_000  # maximum delay between a call's answer and its detection
 
 BINDING_FIELDS: Final = {"aor": "who", "source": "source", "user_agent": "phrase"}
 RESPONSE_FIELDS: Final = {"code": "code", "refused_by": "refuser", "phrase": "phrase"}
@@ -85,10 +85,10 @@ class WebhookOutboxWriter:
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
         self._path = child.config.node.runtime_dir / WEBHOOK_FILE
-        self._open_at = 0.0
+        self._next_open_attempt_at = 0.0
         self._counters = child.tables.slots.counters(child.slot)
-        self._failures = 0
-        self._refusals = 0  # rejection events since the last tick
+        self._open_failures = 0
+        self._rejections_this_tick = 0  # rejection events since the last tick
         self.outbox: EventOutbox | None = None
         self._policy_events: frozenset[str] = frozenset()
         self._sent_to_policy: dict[str, None] = {}  # event IDs, the oldest first
@@ -97,18 +97,18 @@ class WebhookOutboxWriter:
     def tick(self, now: float) -> None:
         """Open the outbox file if a webhook URL is configured, or delete it if not."""
         settings = self._child.config.webhook
-        self._refusals = 0
+        self._rejections_this_tick = 0
         self._policy_events = read_wanted_events(self._child.tables.runs)
         if not settings.url:
             self._path.unlink(missing_ok=True)
-        elif self.outbox is None and now >= self._open_at:
-            self._open_at = now + REOPEN_DELAY_S
+        elif self.outbox is None and now >= self._next_open_attempt_at:
+            self._next_open_attempt_at = now + REOPEN_DELAY_S
             try:
                 self.outbox = open_event_file(
                     EventOutbox, self._path, settings.queue_bytes, self._child.log.error
                 )
             except ShmError as error:  # the previous version's timekeeper may still be writing
-                self._failures += 1
+                self._open_failures += 1
                 self._child.log.warning("cannot queue webhook events", reason=error)
 
     @property
@@ -119,7 +119,7 @@ class WebhookOutboxWriter:
         been given up on.
         """
         is_open = self.outbox is not None or not self._child.config.webhook.url
-        return is_open or self._failures > MAX_OPEN_FAILURES
+        return is_open or self._open_failures > MAX_OPEN_FAILURES
 
     def is_subscribed_to_event(self, name: str) -> bool:
         """Return True if the webhook or the policy subscribes to this event type."""
@@ -137,10 +137,10 @@ class WebhookOutboxWriter:
             self.outbox.processed_until_ms = wall_ms
 
     def _is_for_webhook(self, name: str) -> bool:
-        return self.outbox is not None and name in self._wanted
+        return self.outbox is not None and name in self._webhook_event_names
 
     @property
-    def _wanted(self) -> tuple[str, ...]:
+    def _webhook_event_names(self) -> tuple[str, ...]:
         return self._child.config.webhook.events
 
     @property
@@ -153,8 +153,8 @@ class WebhookOutboxWriter:
         name, fields = EVENT_FORMATS.get(event.kind, ("", {}))
         if not self.is_subscribed_to_event(name):
             return
-        self._refusals += event.code > 0
-        if event.code and self._refusals > MAX_REJECTIONS_PER_TICK:
+        self._rejections_this_tick += event.code > 0
+        if event.code and self._rejections_this_tick > MAX_REJECTIONS_PER_TICK:
             self._counters.add(WEBHOOK_DROPPED)
         else:
             found = ((key, getattr(event, field)) for key, field in fields.items())
@@ -165,41 +165,43 @@ class WebhookOutboxWriter:
             # another node may report the same expiry; keep the IDs equal
             if event.kind != EventKind.EXPIRED:
                 event = event._replace(node=self._child.config.node.id)
-            self._add(name, event.encode(), event.at_ms, data)
+            self._publish_event(name, event.encode(), event.at_ms, data)
 
-    def queue_call_started(self, detail: CallDetailRecord, at_ms: int) -> None:
+    def queue_call_started(self, cdr: CallDetailRecord, at_ms: int) -> None:
         """Queue a `call_started` event for an answered call."""
-        data = {name: detail[name] for name in CALL_STARTED_FIELDS}
-        self._add("call_started", str(detail["did"]).encode(), at_ms, data)
+        data = {name: cdr[name] for name in CALL_STARTED_FIELDS}
+        self._publish_event("call_started", str(cdr["did"]).encode(), at_ms, data)
 
-    def queue_call_ended(self, detail: CallDetailRecord, answered_ms: int, at_ms: int) -> None:
+    def queue_call_ended(self, cdr: CallDetailRecord, answered_ms: int, at_ms: int) -> None:
         """Queue a `call_ended` or `call_failed` event from a call's CDR."""
-        name = "call_ended" if detail["answer"] else "call_failed"
+        name = "call_ended" if cdr["answer"] else "call_failed"
         # the answer may not have been reported yet
-        is_new = answered_ms > self.processed_until_ms - LATE_MS
+        is_new = answered_ms > self.processed_until_ms - MAX_ANSWER_DETECTION_MS
         if answered_ms and is_new and self.is_subscribed_to_event("call_started"):
-            self.queue_call_started(detail, answered_ms)
+            self.queue_call_started(cdr, answered_ms)
         if self.is_subscribed_to_event(name):
-            self._add(name, str(detail["did"]).encode(), at_ms, detail)
+            self._publish_event(name, str(cdr["did"]).encode(), at_ms, cdr)
 
-    def _add(self, name: str, what: bytes, at_ms: int, data: Mapping[str, object]) -> None:
-        event_id = blake2b(name.encode() + b"\0" + what, digest_size=ID_BYTES // 2).hexdigest()
+    def _publish_event(
+        self, name: str, identity: bytes, at_ms: int, data: Mapping[str, object]
+    ) -> None:
+        event_id = blake2b(name.encode() + b"\0" + identity, digest_size=ID_BYTES // 2).hexdigest()
         node = self._child.config.node.id
-        told: dict[str, Any] = {
+        event: dict[str, Any] = {
             "type": name,
             "time": ms_to_seconds(at_ms),
             "node": node,
             "data": data,
         }
         if self.outbox is not None and self._is_for_webhook(name):
-            self.outbox.add(event_id.encode(), orjson.dumps(told))
+            self.outbox.add(event_id.encode(), orjson.dumps(event))
         if name in self._policy_events and event_id not in self._sent_to_policy:
             self._sent_to_policy[event_id] = None
             if len(self._sent_to_policy) > MAX_REMEMBERED_EVENTS:
                 del self._sent_to_policy[next(iter(self._sent_to_policy))]
             # One worker gets all events of a call or a user, and so gets them in order.
             key = str(data.get("call_id") or data.get("aor") or "").encode()
-            send_to_call_owner(self._child, key, InternalMessage.POLICY_EVENT, orjson.dumps(told))
+            send_to_call_owner(self._child, key, InternalMessage.POLICY_EVENT, orjson.dumps(event))
 
 
 class AnsweredCallReporter:
@@ -215,12 +217,14 @@ class AnsweredCallReporter:
         self._child = child
         self._store = store
         self._writer = writer
-        self._variables = [name.encode() for name in child.config.dialog.cdr_variables]
+        self._cdr_variables = [name.encode() for name in child.config.dialog.cdr_variables]
         self._reader = ChangeReader(child.tables.changes)
-        self._is_whole = False  # the whole table was scanned; only changes matter now
-        self._tags = 0
-        self._since_ms = 0
-        self._told: dict[bytes, int] = {}  # answer times of the calls already reported
+        self._has_scanned_table = False  # the whole table was scanned; only changes matter now
+        self._sharing_tag_change_count = 0
+        self._report_since_ms = 0
+        self._reported_answer_times: dict[
+            bytes, int
+        ] = {}  # answer times of the calls already reported
 
     @property
     def is_enabled(self) -> bool:
@@ -230,21 +234,27 @@ class AnsweredCallReporter:
     def tick(self, now: float, wall_ms: int) -> None:
         """Report the calls answered since the last tick."""
         if not self.is_enabled:
-            self._is_whole = False
+            self._has_scanned_table = False
             return
         cluster = self._child.tables.cluster
         tags = 0 if cluster is None else cluster.tag_change_count()
-        is_whole = self._is_whole and tags == self._tags
-        self._tags = tags
-        self._since_ms = (self._writer.processed_until_ms or wall_ms) - LATE_MS
-        self._told = {key: at for key, at in self._told.items() if at >= self._since_ms}
+        is_whole = self._has_scanned_table and tags == self._sharing_tag_change_count
+        self._sharing_tag_change_count = tags
+        self._report_since_ms = (
+            self._writer.processed_until_ms or wall_ms
+        ) - MAX_ANSWER_DETECTION_MS
+        self._reported_answer_times = {
+            key: at
+            for key, at in self._reported_answer_times.items()
+            if at >= self._report_since_ms
+        }
         if not (is_whole and self._check_changes(now)):
             self._reader.skip_to_ring_head()
             for records in iter_batches(self._store.table.scan, SCAN_BATCH):
                 for key, payload in records:
                     self._report_if_answered(key, payload)
                 self._child.heartbeat_and_yield()
-        self._is_whole = True
+        self._has_scanned_table = True
         self._writer.processed_until_ms = wall_ms
 
     def _check_changes(self, now: float) -> bool:
@@ -257,9 +267,11 @@ class AnsweredCallReporter:
         changed: dict[bytes, None] = {}
         for _ in range(MAX_CHANGES_PER_TICK):
             state = self._reader.read_next_entry(int(now * 1_000))
-            if state == WAITING:
+            if state == NO_ENTRY_YET:
                 break
-            if state == OVERRUN or (state != READ and ring.table == DIALOGS):
+            if state == ENTRY_OVERWRITTEN or (
+                state != ENTRY_RECORD_CHANGED and ring.table == DIALOGS
+            ):
                 return False
             if ring.table == DIALOGS:
                 changed[ring.key] = None
@@ -271,9 +283,12 @@ class AnsweredCallReporter:
         if payload is None or not is_record_well_formed(payload) or is_dialog_tombstone(payload):
             return
         answered_ms = get_u64(payload, AT_ANSWERED)
-        is_late = answered_ms < self._since_ms or self._told.get(key) == answered_ms
+        is_late = (
+            answered_ms < self._report_since_ms
+            or self._reported_answer_times.get(key) == answered_ms
+        )
         if not is_late and self._store.is_responsible_for(payload):
-            self._told[key] = answered_ms
+            self._reported_answer_times[key] = answered_ms
             self._writer.queue_call_started(
-                build_cdr(decode(key, payload), self._variables), answered_ms
+                build_cdr(decode(key, payload), self._cdr_variables), answered_ms
             )

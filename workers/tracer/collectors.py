@@ -20,7 +20,7 @@ ON_DEMAND_RETRY_S: Final = 0.1  # connect retry interval for an on-demand trace
 ON_DEMAND_TIMEOUT_S: Final = 5.0  # how long those retries continue
 RECONNECT_S: Final = 5.0  # reconnect interval for the configured collector
 IN_PROGRESS_ERRNOS: Final = {errno.EINPROGRESS, errno.EALREADY}
-CONNECTED: Final = {0, errno.EISCONN}
+CONNECTED_ERRNOS: Final = {0, errno.EISCONN}
 
 
 class TraceCollector:
@@ -99,8 +99,8 @@ class TcpHepCollector(TraceCollector):
         self.unsent_packets = 0  # number of packets in that write
         self.buffered_bytes = 0  # total buffered bytes
         self.is_up = False
-        self.try_at = now
-        self.until = now + ON_DEMAND_TIMEOUT_S
+        self.next_connect_at = now
+        self.connect_deadline = now + ON_DEMAND_TIMEOUT_S
 
     def send(self, packet: bytes) -> None:
         """Queue a HEP packet until `poll()`, or drop it if the buffer is full."""
@@ -124,12 +124,12 @@ class TcpHepCollector(TraceCollector):
             self._on_disconnect(now, error.strerror or "the collector closed the connection")
 
     def _connect(self, now: float) -> None:
-        if now < self.try_at:
+        if now < self.next_connect_at:
             return
         if self.sock is None:
             self.sock = self.create_socket()
         found = self.sock.connect_ex(self.address)
-        if found in CONNECTED:
+        if found in CONNECTED_ERRNOS:
             self.is_up = True
         elif found not in IN_PROGRESS_ERRNOS:
             raise OSError(found, os.strerror(found))
@@ -150,17 +150,17 @@ class TcpHepCollector(TraceCollector):
             self.unsent = self.unsent[sent:]
             self.buffered_bytes -= sent
 
-    def _on_disconnect(self, now: float, why: str) -> None:
+    def _on_disconnect(self, now: float, reason: str) -> None:
         """Handle a lost connection: drop partly sent packets, keep the rest for the next one."""
         self.close()
         if self.unsent:
             self.lost += self.unsent_packets
             self.buffered_bytes -= len(self.unsent)
             self.unsent = b""
-        if self.trace.ends_at and (self.is_up or now >= self.until):
-            self.end_reason = why
+        if self.trace.ends_at and (self.is_up or now >= self.connect_deadline):
+            self.end_reason = reason
         self.is_up = False
-        self.try_at = now + (ON_DEMAND_RETRY_S if self.trace.ends_at else RECONNECT_S)
+        self.next_connect_at = now + (ON_DEMAND_RETRY_S if self.trace.ends_at else RECONNECT_S)
 
 
 def create_trace_collector(trace: Trace, now: float) -> TraceCollector:

@@ -33,13 +33,13 @@ from workers.tracer.trace_store import TracedMessageRecorder
 if TYPE_CHECKING:
     from workers.runtime.child import ChildProcessContext, Commit
 
-BATCH: Final = 500  # messages per loop iteration
+MESSAGES_PER_BATCH: Final = 500  # messages per loop iteration
 BATCH_INTERVAL_MS: Final = 20  # time for messages to accumulate
-IDLE_MS: Final = 2_000  # sleep while no trace is active; starting one wakes the process
+IDLE_SLEEP_MS: Final = 2_000  # sleep while no trace is active; starting one wakes the process
 NICENESS: Final = 5  # call processing has priority
-TRACE_BITS: Final = 14  # bits available for traces; a new trace gets a long-unused one
+TRACE_BIT_COUNT: Final = 14  # bits available for traces; a new trace gets a long-unused one
 CONFIGURED_TRACE_BIT: Final = 0  # the bit of [trace] hep
-V6: Final = 10  # first byte of an IPv6 sockaddr (AF_INET6)
+IPV6_FAMILY_BYTE: Final = 10  # first byte of an IPv6 sockaddr (AF_INET6)
 
 
 def run(child: ChildProcessContext) -> int:
@@ -55,19 +55,21 @@ class Tracer:
 
     def __init__(self, child: ChildProcessContext) -> None:
         self._child = child
-        self._page, self._ring = child.tables.traces, child.tables.traced
+        self._active_traces_page, self._ring = child.tables.traces, child.tables.traced
         self._counters = child.tables.slots.counters(child.slot)
         self._collectors: dict[int, TraceCollector] = {}  # by trace bit number
-        self._is_on = child.tables.trace_off.read() != self._revision  # [trace] hep
-        self._last = CONFIGURED_TRACE_BIT  # the bit of the last trace that began
+        self._is_configured_trace_on = (
+            child.tables.trace_off.read() != self._revision
+        )  # [trace] hep
+        self._last_trace_bit = CONFIGURED_TRACE_BIT  # the bit of the last trace that began
         # left by a previous tracer, whose TCP connections are gone
-        for trace in decode_traces(self._page.read()):
+        for trace in decode_traces(self._active_traces_page.read()):
             if trace.ends_at and trace.collector.startswith(("udp:", STATUS_PAGE_COLLECTOR)):
                 self._collectors[trace.number] = create_trace_collector(trace, time.monotonic())
-                self._last = trace.number
-        self._memory = TracedMessageRecorder(child)
+                self._last_trace_bit = trace.number
+        self._recorder = TracedMessageRecorder(child)
         self._set_configured_collector(child.config.trace.hep)
-        child.prepare = self._prepare
+        child.prepare = self._prepare_reload
 
     @property
     def _revision(self) -> bytes:
@@ -78,18 +80,18 @@ class Tracer:
         """
         return b"%d" % self._child.revision_board.get_active_revision(self._child.slot)
 
-    def _prepare(self, child: ChildProcessContext) -> Commit:
+    def _prepare_reload(self, child: ChildProcessContext) -> Commit:
         wanted = child.config.trace.hep
 
         def commit() -> None:
-            self._is_on = True
+            self._is_configured_trace_on = True
             self._set_configured_collector(wanted)
 
         return commit
 
     def run_iteration(self, now: float, wall_ms: int) -> int:
         """Forward pending messages; return the milliseconds until the next iteration."""
-        messages, wall = self._ring.pop_batch(BATCH), wall_ms // 1_000
+        messages, wall = self._ring.pop_batch(MESSAGES_PER_BATCH), wall_ms // 1_000
         for wanted, addresses, moment_ns, data in messages:
             if wanted == INTERNAL_LISTENER:
                 self._on_command(data, now)
@@ -102,84 +104,94 @@ class Tracer:
             if 0 < collector.trace.ends_at <= wall:
                 collector.end_reason = "time limit reached"
             if collector.end_reason:
-                self._end(collector)
-        self._memory.tick(now, wall)
-        if len(messages) == BATCH:
+                self._end_trace(collector)
+        self._recorder.tick(now, wall)
+        if len(messages) == MESSAGES_PER_BATCH:
             return 0
-        return BATCH_INTERVAL_MS if self._collectors else IDLE_MS
+        return BATCH_INTERVAL_MS if self._collectors else IDLE_SLEEP_MS
 
-    def _forward_message(self, wanted: int, addresses: bytes, moment_ns: int, data: bytes) -> None:
-        takers = [one for number, one in self._collectors.items() if wanted >> number & 1]
-        if not takers:
+    def _forward_message(
+        self, trace_mask: int, addresses: bytes, timestamp_ns: int, data: bytes
+    ) -> None:
+        collectors = [one for number, one in self._collectors.items() if trace_mask >> number & 1]
+        if not collectors:
             return
-        size = 28 if addresses[0] == V6 else 16
-        own, other = addresses[:size], addresses[size:]
-        source, to = (own, other) if wanted & OUTGOING_FLAG else (other, own)
-        is_stream = len(other) > size
+        size = 28 if addresses[0] == IPV6_FAMILY_BYTE else 16
+        local, remote = addresses[:size], addresses[size:]
+        source, to = (local, remote) if trace_mask & OUTGOING_FLAG else (remote, local)
+        is_stream = len(remote) > size
         message = hep.redact_secrets(data)
         node = self._child.config.node.id
-        packet = hep.encode_hep(source, to, is_stream, moment_ns, node, message)
-        for collector in takers:
+        packet = hep.encode_hep(source, to, is_stream, timestamp_ns, node, message)
+        for collector in collectors:
             collector.send(packet)
-        self._memory.store_message(source, to, moment_ns // 1_000, message)
+        self._recorder.store_message(source, to, timestamp_ns // 1_000, message)
         self._counters.add(TRACED, 1)
 
     # -- starting and stopping traces --------------------------------------------------------------
 
-    def _on_command(self, order: bytes, now: float) -> None:
+    def _on_command(self, command: bytes, now: float) -> None:
         """Run an operator's trace command, which the control process has sent as JSON.
 
         It starts a trace, stops one, or pauses or resumes tracing to the `[trace] hep` collector.
         """
-        wanted = orjson.loads(order)
+        wanted = orjson.loads(command)
         if "begin" in wanted:
             if len(self._collectors) < bounds.MAX_TRACES:
-                self._begin(Trace(number=self._allocate_bit(), **wanted["begin"]), now)
+                self._start_trace(Trace(number=self._allocate_bit(), **wanted["begin"]), now)
         elif "end" in wanted:
             for collector in list(self._collectors.values()):
                 if collector.trace.name == wanted["end"]:
                     collector.end_reason = "stopped by command"
-                    self._end(collector)
+                    self._end_trace(collector)
         else:
-            self._is_on = wanted["on"]
+            self._is_configured_trace_on = wanted["on"]
             self._set_configured_collector(self._child.config.trace.hep)
 
     def _allocate_bit(self) -> int:
-        number = self._last
-        while number in {*self._collectors, CONFIGURED_TRACE_BIT, self._last}:
-            number = number % TRACE_BITS + 1
-        self._last = number
+        number = self._last_trace_bit
+        while number in {*self._collectors, CONFIGURED_TRACE_BIT, self._last_trace_bit}:
+            number = number % TRACE_BIT_COUNT + 1
+        self._last_trace_bit = number
         return number
 
-    def _begin(self, trace: Trace, now: float) -> None:
+    def _start_trace(self, trace: Trace, now: float) -> None:
         self._collectors[trace.number] = create_trace_collector(trace, now)
         self._child.log.notice("trace started", name=trace.name, collector=trace.collector)
-        self._publish()
+        self._publish_active_traces()
 
-    def _end(self, collector: TraceCollector) -> None:
+    def _end_trace(self, collector: TraceCollector) -> None:
         collector.close()
         del self._collectors[collector.trace.number]
         self._child.log.notice(
             "trace ended", name=collector.trace.name, reason=collector.end_reason
         )
-        self._publish()
+        self._publish_active_traces()
 
-    def _set_configured_collector(self, wanted: str | None) -> None:
+    def _set_configured_collector(self, hep_address: str | None) -> None:
         """Start, change or stop the trace to the `[trace] hep` collector."""
-        self._child.tables.trace_off.write(b"" if self._is_on else self._revision)
+        self._child.tables.trace_off.write(b"" if self._is_configured_trace_on else self._revision)
         before = self._collectors.get(CONFIGURED_TRACE_BIT)
-        if before is not None and (not self._is_on or before.trace.collector != wanted):
+        if before is not None and (
+            not self._is_configured_trace_on or before.trace.collector != hep_address
+        ):
             before.close()
             del self._collectors[CONFIGURED_TRACE_BIT]
-        if wanted is not None and self._is_on and CONFIGURED_TRACE_BIT not in self._collectors:
-            trace = Trace(CONFIGURED_TRACE_BIT, CONFIGURED_TRACE_NAME, wanted)
+        if (
+            hep_address is not None
+            and self._is_configured_trace_on
+            and CONFIGURED_TRACE_BIT not in self._collectors
+        ):
+            trace = Trace(CONFIGURED_TRACE_BIT, CONFIGURED_TRACE_NAME, hep_address)
             self._collectors[CONFIGURED_TRACE_BIT] = create_trace_collector(trace, time.monotonic())
-        self._publish()
+        self._publish_active_traces()
 
-    def _publish(self) -> None:
+    def _publish_active_traces(self) -> None:
         """Write the list of active traces to shared memory and tell the workers to reread it.
 
         The workers also check the list once a second.
         """
-        self._page.write(encode_traces([each.trace for each in self._collectors.values()]))
+        self._active_traces_page.write(
+            encode_traces([each.trace for each in self._collectors.values()])
+        )
         broadcast_to_workers(self._child, InternalMessage.TRACES, b"")

@@ -11,7 +11,7 @@ from proxy.tracing.message_store import TracedMessage, TracedMessageStore
 from workers.runtime.child import ChildProcessContext
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 
-FILE_BYTES: Final = 16 << 20
+TRACE_FILE_BYTES: Final = 16 << 20
 EXPIRY_INTERVAL_S: Final = 10.0  # interval between expiry checks
 EXPIRE_BATCH: Final = 1_000
 HOUR_US: Final = 3_600_000_000
@@ -27,7 +27,7 @@ class TracedMessageRecorder:
         self._child = child
         self._path = child.config.node.runtime_dir / TRACED_MESSAGES_FILE
         self._file: TracedMessageStore | None = None
-        self._look_at = 0.0
+        self._next_expiry_at = 0.0
         self._has_failed = False
         if self._path.exists():
             self._open()
@@ -47,9 +47,9 @@ class TracedMessageRecorder:
 
     def tick(self, now: float, wall: int) -> None:
         """Remove the stored messages that are older than `[control] history_hours`."""
-        if now < self._look_at:
+        if now < self._next_expiry_at:
             return
-        self._look_at = now + EXPIRY_INTERVAL_S
+        self._next_expiry_at = now + EXPIRY_INTERVAL_S
         self._has_failed = False
         hours = self._child.config.control.history_hours
         if self._file is not None and hours == 0:
@@ -62,7 +62,7 @@ class TracedMessageRecorder:
     def _open(self) -> None:
         try:
             if not self._path.exists():
-                TracedMessageStore.create(str(self._path), FILE_BYTES).close()
+                TracedMessageStore.create(str(self._path), TRACE_FILE_BYTES).close()
             self._file = TracedMessageStore.open_exclusive(str(self._path))
         except (ShmError, OSError) as error:
             self._has_failed = True

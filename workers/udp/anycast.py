@@ -20,7 +20,7 @@ import re
 from typing import TYPE_CHECKING, Final
 
 from proxy.core.request import ServerRequest
-from proxy.dialog.layout import AT_INVITE_CSEQ, AT_NODE, AT_OWNER
+from proxy.dialog.layout import AT_INVITE_CSEQ, AT_NODE, AT_OWNER_NODE
 from proxy.dialog.states import DialogState
 from proxy.dialog.topology_hiding import restore_hiding_parameters
 from proxy.errors import SipherdError
@@ -41,12 +41,12 @@ if TYPE_CHECKING:
     from proxy.dialog.dialog import Dialog
     from workers.runtime.child import ChildProcessContext
 
-RESPONSE: Final = b"SIP/2.0 "
+RESPONSE_PREFIX: Final = b"SIP/2.0 "
 INVITE_RELATED_METHODS: Final = (b"CANCEL ", b"ACK ", b"INVITE ")
 DIALOG_ID_PARAM: Final = b";did="  # in this server's Route header
 TOPOLOGY_HIDING_PARAM: Final = b";th="  # in a Contact rewritten by topology hiding
 BRANCH_PARAM: Final = b";branch="
-CANCELLED: Final = 487
+STATUS_REQUEST_TERMINATED: Final = 487
 OWNER_UNKNOWN: Final = -1  # pseudo node ID: the owner is not known yet
 OWNER_POLL_S: Final = 0.02
 MAX_OWNER_POLLS: Final = 15  # polls; covers the replication delay
@@ -66,7 +66,7 @@ class AnycastRouter:
         self.child = child
         self.worker = worker
         self.node_id = child.config.node.id
-        self.held_count = 0  # number of requests waiting for their dialog to replicate
+        self.held_request_count = 0  # number of requests waiting for their dialog to replicate
         # INVITEs waiting in another node's policy, and that node
         self.remote_invites: dict[bytes, int] = {}
         self.vias: list[bytes] = []  # this node's Via values, up to the node ID
@@ -86,7 +86,7 @@ class AnycastRouter:
         Return True if this node must not process the datagram now: it was passed on, or it is held
         until its owner is known.
         """
-        is_response = data.startswith(RESPONSE)
+        is_response = data.startswith(RESPONSE_PREFIX)
         node = (
             self._response_owner(listener, data)
             if is_response
@@ -94,18 +94,18 @@ class AnycastRouter:
         )
         if node in (0, self.node_id):
             return False
-        stray = AnycastDatagram(listener, sockaddr, data)
+        datagram = AnycastDatagram(listener, sockaddr, data)
         if node == OWNER_UNKNOWN:
-            return RequestAwaitingDialog(self, stray).start_waiting()
-        return self.send_to_node(node, stray)
+            return RequestAwaitingDialog(self, datagram).start_waiting()
+        return self.send_to_node(node, datagram)
 
-    def send_to_node(self, node: int, stray: AnycastDatagram) -> bool:
+    def send_to_node(self, node: int, datagram: AnycastDatagram) -> bool:
         """Pass a received datagram to the worker that owns its call on the given cluster node.
 
         It goes through the clusterer process, even if `node` is this node. Return False if the
         clusterer's inbox is full.
         """
-        message = node.to_bytes(2, "little") + stray.encode()
+        message = node.to_bytes(2, "little") + datagram.encode()
         return send_internal_message(self.child, CLUSTERER, ANYCAST_DATAGRAM, message)
 
     def broadcast_copy_to_peers(self, data: bytes) -> None:
@@ -116,13 +116,13 @@ class AnycastRouter:
         if not send_internal_message(self.child, CLUSTERER, ANYCAST_COPY, data):
             self.worker.counters.add(INBOX_FULL, 1)
 
-    def on_copy_from_peer(self, told: bytes) -> None:
+    def on_copy_from_peer(self, node_and_message: bytes) -> None:
         """Handle a copy of a SIP message that another anycast node has sent to all nodes.
 
         For an INVITE, remember that the sending node is handling it. A CANCEL ends the matching
         local INVITE, and a response is passed to the transaction layer.
         """
-        message = parse(told[2:])
+        message = parse(node_and_message[2:])
         if not message.is_request:
             self.worker.layer.match_received_message(message, self.worker.now)
             return
@@ -131,7 +131,9 @@ class AnycastRouter:
             return
         if len(self.remote_invites) == MAX_REMOTE_INVITES:
             del self.remote_invites[next(iter(self.remote_invites))]
-        self.remote_invites[stored_request_key(message)] = int.from_bytes(told[:2], "little")
+        self.remote_invites[stored_request_key(message)] = int.from_bytes(
+            node_and_message[:2], "little"
+        )
 
     def _on_remote_cancel(self, cancel: Message) -> None:
         """End this node's forwarding of an INVITE that another anycast node has ended.
@@ -142,7 +144,7 @@ class AnycastRouter:
         fork = invite.user.context if invite and isinstance(invite.user, ServerRequest) else None
         if fork is not None and not fork.final_status:
             fork.cancel_reason = reason_header_lines(cancel)
-            fork.end_without_response(CANCELLED, self.worker.now)
+            fork.end_without_response(STATUS_REQUEST_TERMINATED, self.worker.now)
 
     def _response_owner(self, listener: int, response: bytes) -> int:
         """Return the ID of the node named in a response's Via, or 0 if there is none."""
@@ -164,14 +166,14 @@ class AnycastRouter:
             if (
                 node == 0
                 and self.worker.features[TopologyHiding].used_by_policy
-                and self._awaits_hidden_dialog(request)
+                and self._awaits_topology_hiding_dialog(request)
             ):
                 return OWNER_UNKNOWN
         except SipherdError:  # the core reports the error; raising here would crash the worker
             node = 0
         return node or _nonce_issuer(request)
 
-    def _awaits_hidden_dialog(self, request: bytes) -> bool:
+    def _awaits_topology_hiding_dialog(self, request: bytes) -> bool:
         """Return True if a request needs a topology-hidden dialog that has not replicated yet."""
         message = parse(request)
         if not message.to_tag:
@@ -204,7 +206,7 @@ class AnycastRouter:
             )
             return node or (OWNER_UNKNOWN if self._awaits_dialog(message) else 0)
         by_owner = found.state in (DialogState.EARLY, DialogState.DELETED)
-        return get_u16(found.encoded_record, AT_OWNER if by_owner else AT_NODE)
+        return get_u16(found.encoded_record, AT_OWNER_NODE if by_owner else AT_NODE)
 
     def _awaits_dialog(self, message: Message) -> bool:
         """Return True if a CANCEL or re-INVITE must belong to a call that is not known here yet."""
@@ -218,38 +220,40 @@ class AnycastRouter:
 class RequestAwaitingDialog(TimerOwner):
     """A request that arrived before its dialog was replicated, held until that happens."""
 
-    def __init__(self, siblings: AnycastRouter, stray: AnycastDatagram) -> None:
-        self.siblings = siblings
-        self.stray = stray
-        self.looks = 0
-        self.most_looks = MAX_OWNER_POLLS
-        if stray.data.startswith(b"CANCEL "):  # an INVITE is only announced after waiting this long
-            self.most_looks += round(siblings.worker.trying_after / OWNER_POLL_S)
+    def __init__(self, router: AnycastRouter, datagram: AnycastDatagram) -> None:
+        self.router = router
+        self.datagram = datagram
+        self.poll_count = 0
+        self.max_polls = MAX_OWNER_POLLS
+        if datagram.data.startswith(
+            b"CANCEL "
+        ):  # an INVITE is only announced after waiting this long
+            self.max_polls += round(router.worker.trying_after / OWNER_POLL_S)
 
     def start_waiting(self) -> bool:
         """Start holding the request; return False if too many are already held."""
-        if self.siblings.held_count >= MAX_HELD_REQUESTS:
+        if self.router.held_request_count >= MAX_HELD_REQUESTS:
             return False
-        self.siblings.held_count += 1
-        self._schedule_check(self.siblings.worker.now)
+        self.router.held_request_count += 1
+        self._schedule_check(self.router.worker.now)
         return True
 
     def _schedule_check(self, now: float) -> None:
         """Schedule the next check for the request's owner."""
-        self.looks += 1
-        self.siblings.worker.layer.timers.start(now, OWNER_POLL_S, self, 0)
+        self.poll_count += 1
+        self.router.worker.layer.timers.start(now, OWNER_POLL_S, self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Check again which anycast node owns the held request, and pass it on if known.
 
         If the owner is still unknown after the last attempt, this node handles the request itself.
         """
-        node = self.siblings.find_request_owner_node(self.stray.data)
-        if node == OWNER_UNKNOWN and self.looks < self.most_looks:
+        node = self.router.find_request_owner_node(self.datagram.data)
+        if node == OWNER_UNKNOWN and self.poll_count < self.max_polls:
             self._schedule_check(now)
             return
-        self.siblings.held_count -= 1
-        self.siblings.send_to_node(node if node > 0 else self.siblings.node_id, self.stray)
+        self.router.held_request_count -= 1
+        self.router.send_to_node(node if node > 0 else self.router.node_id, self.datagram)
 
 
 def _is_initial_ack(message: Message, call: Dialog) -> bool:
@@ -265,13 +269,13 @@ def _nonce_issuer(request: bytes) -> int:
 
 
 def setup_anycast_router(
-    child: ChildProcessContext, worker: WorkerContext, before: AnycastRouter | None = None
+    child: ChildProcessContext, worker: WorkerContext, existing: AnycastRouter | None = None
 ) -> AnycastRouter | None:
-    """Set up anycast routing, reusing `before` on a reload; return None without anycast."""
+    """Set up anycast routing, reusing `existing` on a reload; return None without anycast."""
     if not child.config.cluster.anycast:
         return None
-    siblings = before or AnycastRouter(child, worker)
-    siblings.update_via_prefixes()
-    worker.send_to_anycast_peers = siblings.broadcast_copy_to_peers
-    worker.internal_messages[ANYCAST_COPY] = siblings.on_copy_from_peer
-    return siblings
+    router = existing or AnycastRouter(child, worker)
+    router.update_via_prefixes()
+    worker.send_to_anycast_peers = router.broadcast_copy_to_peers
+    worker.internal_messages[ANYCAST_COPY] = router.on_copy_from_peer
+    return router

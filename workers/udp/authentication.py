@@ -22,7 +22,12 @@ from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication, AuthenticationRules
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.user_lookup import UserLookup
-from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS, Field
+from proxy.features.auth.user_queries import (
+    ALIAS_QUERY_KIND,
+    SUBSCRIBER_QUERY_KIND,
+    URIS_QUERY_KIND,
+    ColumnValue,
+)
 from proxy.features.policy_tools.dialplan import Dialplan
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.shm.row_page import Row, pack_row_chunk, unpack_rows
@@ -42,21 +47,27 @@ from workers.tables.users import (
 )
 
 WORKERS_PER_NODE: Final = 1_024  # spacing of worker IDs, so that two nodes' nonces never collide
-LIST_KINDS: Final = {
+QUERY_KIND_BY_LIST: Final = {
     DOMAINS_LIST: QueryKind.DOMAINS,
     ADDRESSES_LIST: QueryKind.ADDRESSES,
     DIALPLAN_LIST: QueryKind.DIALPLAN,
 }
-KINDS: Final = {SUBSCRIBER: QueryKind.SUBSCRIBER, ALIAS: QueryKind.ALIASES, URIS: QueryKind.URIS}
-NAMES: Final = {ADDRESSES_LIST: "address", DIALPLAN_LIST: "dialplan"}
-RETRY_SECONDS: Final = 5.0
-LATE_SECONDS: Final = 60.0  # retry delay after a timeout; the late result is still accepted
-STEP_SECONDS: Final = 0.01
+USER_QUERY_KINDS: Final = {
+    SUBSCRIBER_QUERY_KIND: QueryKind.SUBSCRIBER,
+    ALIAS_QUERY_KIND: QueryKind.ALIASES,
+    URIS_QUERY_KIND: QueryKind.URIS,
+}
+TABLE_NAME_BY_LIST: Final = {ADDRESSES_LIST: "address", DIALPLAN_LIST: "dialplan"}
+QUERY_RETRY_S: Final = 5.0
+# retry delay after a timeout; the late result is still accepted
+RETRY_AFTER_TIMEOUT_S: Final = 60.0
+TASK_STEP_INTERVAL_S: Final = 0.01
 ROWS_PER_STEP: Final = 500
 MISSING_TABLE_RETRY_S: Final = 300.0  # a missing table will not appear within five seconds
-HASHES_SECONDS: Final = 300.0  # interval between checks of which digest hashes the users have
+# interval between checks of which digest hashes the users have
+HASH_QUERY_INTERVAL_S: Final = 300.0
 
-StorageQueryFunction = Callable[[int, list[Field], Pending], None]
+StorageQueryFunction = Callable[[int, list[ColumnValue], Pending], None]
 
 
 class DatabaseListLoader:
@@ -71,24 +82,24 @@ class DatabaseListLoader:
         child: ChildProcessContext,
         tables: AccessTables,
         worker: WorkerContext,
-        ask: StorageQueryFunction,
+        send_query: StorageQueryFunction,
     ) -> None:
         self.child = child
         self.tables = tables
         self.worker = worker
-        self.ask = ask
-        self.seen = dict.fromkeys(LIST_KINDS, 0)
-        self.load_at = dict.fromkeys(LIST_KINDS, 0.0 if child.first else float("inf"))
+        self.send_query = send_query
+        self.applied_generations = dict.fromkeys(QUERY_KIND_BY_LIST, 0)
+        self.next_query_at = dict.fromkeys(QUERY_KIND_BY_LIST, 0.0 if child.first else float("inf"))
         self.next_hash_query_at = 0.0
         self.has_hash_result = False
         # available hashes: MD5, SHA-256, SHA-512-256
-        self.hashes: tuple[bool, bool, bool] | None = None
+        self.available_digest_hashes: tuple[bool, bool, bool] | None = None
         self.is_serving = False
-        self.applied_hashes: dict[int, int] = {}  # content hashes of the lists in use
-        self.being_applied: set[int] = set()
+        self.applied_content_hashes: dict[int, int] = {}  # content hashes of the lists in use
+        self.lists_being_applied: set[int] = set()
         self.load_count = 0  # number of list loads by this worker
-        self.published: dict[int, int] = {}  # per list: the last load that was published
-        self.publishing = 0  # number of loads that are not yet published
+        self.last_published_load: dict[int, int] = {}  # per list: the last load that was published
+        self.unpublished_load_count = 0  # number of loads that are not yet published
 
     def tick(self) -> None:
         """Run the once-per-second update of the domain, address and dialplan lists.
@@ -97,8 +108,8 @@ class DatabaseListLoader:
         in shared memory.
         """
         self.is_serving = True
-        for number in LIST_KINDS:
-            if self.worker.now >= self.load_at[number]:
+        for number in QUERY_KIND_BY_LIST:
+            if self.worker.now >= self.next_query_at[number]:
                 self.query_list(number)
         if self.worker.now >= self.next_hash_query_at:
             self.query_digest_algorithms()
@@ -114,8 +125,8 @@ class DatabaseListLoader:
         # report hashes.
         has_looked = self.has_hash_result or "away" not in status
         # It does not support the dialplan query either.
-        known = {DOMAINS_LIST, ADDRESSES_LIST, *(LIST_KINDS if "lists" in status else ())}
-        seen = [self.seen[number] for number in known]
+        known = {DOMAINS_LIST, ADDRESSES_LIST, *(QUERY_KIND_BY_LIST if "lists" in status else ())}
+        seen = [self.applied_generations[number] for number in known]
         return has_looked and all(seen) and status["loaded"]
 
     def query_digest_algorithms(self) -> None:
@@ -124,38 +135,38 @@ class DatabaseListLoader:
         Only those algorithms are offered in challenges. The query is skipped if the policy supplies
         the passwords, because the `subscriber` table need not exist then.
         """
-        self.next_hash_query_at = self.worker.now + HASHES_SECONDS
+        self.next_hash_query_at = self.worker.now + HASH_QUERY_INTERVAL_S
         auth = self.worker.features.get(Authentication)
         if auth is not None and auth.uses_policy_passwords:
             self.has_hash_result = True
             return
         pending = Pending()
         pending.waiter = CallbackWaiter(self.on_digest_algorithms)
-        self.ask(QueryKind.HASHES, [], pending)
+        self.send_query(QueryKind.HASHES, [], pending)
 
     def on_digest_algorithms(self, pending: Pending) -> None:
         """Handle the result of the digest algorithm query; retry later if it failed."""
         found = pending.result
         if not found or found.status == QueryStatus.UNAVAILABLE:
-            self.next_hash_query_at = self.worker.now + RETRY_SECONDS
+            self.next_hash_query_at = self.worker.now + QUERY_RETRY_S
             return
         self.has_hash_result = True
         if found.rows:
             sha256, sha512_256 = (field in (b"1", b"True") for field in found.rows[0])
-            self.hashes = True, sha256, sha512_256
+            self.available_digest_hashes = True, sha256, sha512_256
             self.apply_digest_algorithms()
 
     def apply_digest_algorithms(self) -> None:
         """Set the digest algorithms offered in challenges from the last database result."""
-        if self.hashes is not None and Authentication in self.worker.features:
-            self.worker.features[Authentication].set_available_hashes(self.hashes)
+        if self.available_digest_hashes is not None and Authentication in self.worker.features:
+            self.worker.features[Authentication].set_available_hashes(self.available_digest_hashes)
 
     def apply_published_lists(self) -> None:
         """Load each domain, address or dialplan list that has a newer version in shared memory."""
-        for number in LIST_KINDS:
+        for number in QUERY_KIND_BY_LIST:
             page, place = self.tables.locate_row_list(number)
-            is_new = page.generation(place) != self.seen[number]
-            if is_new and number not in self.being_applied:
+            is_new = page.generation(place) != self.applied_generations[number]
+            if is_new and number not in self.lists_being_applied:
                 self._run_in_steps(self._apply_list(number))
 
     def on_sync(self, reply_address: bytes) -> None:
@@ -167,13 +178,15 @@ class DatabaseListLoader:
         """
 
         def on_result(_result: Any) -> None:
-            StepwiseTask(self.worker, self._sync(reply_address)).on_timer(0, self.worker.now)
+            StepwiseTask(self.worker, self._confirm_when_lists_applied(reply_address)).on_timer(
+                0, self.worker.now
+            )
 
-        self.ask(QueryKind.SUBSCRIBER, [b"", b""], PendingListQuery(on_result))
+        self.send_query(QueryKind.SUBSCRIBER, [b"", b""], PendingListQuery(on_result))
 
-    def _sync(self, reply_address: bytes) -> Iterator[None]:
+    def _confirm_when_lists_applied(self, reply_address: bytes) -> Iterator[None]:
         self.apply_published_lists()
-        while self.publishing or self.being_applied:
+        while self.unpublished_load_count or self.lists_being_applied:
             yield
             self.apply_published_lists()
         confirm_sync(self.child, reply_address)
@@ -195,32 +208,34 @@ class DatabaseListLoader:
 
         The current domain list is first applied to the worker's newly created objects.
         """
-        self.seen[DOMAINS_LIST] = 0
+        self.applied_generations[DOMAINS_LIST] = 0
         self.apply_digest_algorithms()
         self.next_hash_query_at = self.worker.now
         if self.child.first:
-            self.load_at = dict.fromkeys(LIST_KINDS, self.worker.now)
+            self.next_query_at = dict.fromkeys(QUERY_KIND_BY_LIST, self.worker.now)
         self.apply_published_lists()
 
-    def query_list(self, number: int) -> None:
+    def query_list(self, list_id: int) -> None:
         """Query the database for a list, and schedule a retry in case no result arrives."""
-        self.load_at[number] = self.worker.now + RETRY_SECONDS
-        self.ask(LIST_KINDS[number], [], PendingListQuery(partial(self.on_list_loaded, number)))
+        self.next_query_at[list_id] = self.worker.now + QUERY_RETRY_S
+        self.send_query(
+            QUERY_KIND_BY_LIST[list_id], [], PendingListQuery(partial(self.on_list_loaded, list_id))
+        )
 
-    def on_list_loaded(self, number: int, fetched: Any) -> None:
+    def on_list_loaded(self, list_id: int, result: Any) -> None:
         """Handle the result of a list query: rows, a failure or a timeout."""
-        if isinstance(fetched, TimedOut):
-            self.load_at[number] = self.worker.now + LATE_SECONDS
-        if fetched and fetched.status == QueryStatus.FAILED:
-            self.load_at[number] = self.worker.now + MISSING_TABLE_RETRY_S
-            page, place = self.tables.locate_row_list(number)
+        if isinstance(result, TimedOut):
+            self.next_query_at[list_id] = self.worker.now + RETRY_AFTER_TIMEOUT_S
+        if result and result.status == QueryStatus.FAILED:
+            self.next_query_at[list_id] = self.worker.now + MISSING_TABLE_RETRY_S
+            page, place = self.tables.locate_row_list(list_id)
             if not page.generation(place):
                 page.publish_rows(place, [])  # a missing table counts as an empty list
-        if fetched and fetched.status == QueryStatus.ANSWERED:
-            self.load_at[number] = float("inf")
-            self._run_in_steps(self.publish_list(number, fetched.rows))
+        if result and result.status == QueryStatus.ANSWERED:
+            self.next_query_at[list_id] = float("inf")
+            self._run_in_steps(self.publish_list(list_id, result.rows))
 
-    def publish_list(self, number: int, rows: list[Row]) -> Iterator[None]:
+    def publish_list(self, list_id: int, rows: list[Row]) -> Iterator[None]:
         """Write the rows of a domain, address or dialplan list to shared memory for all workers.
 
         This generator yields between chunks of rows, so that SIP messages can be handled. It writes
@@ -228,45 +243,45 @@ class DatabaseListLoader:
         """
         reading = self.load_count = self.load_count + 1
         data = [len(rows).to_bytes(4, "little")]
-        self.publishing += 1
+        self.unpublished_load_count += 1
         for place in range(0, len(rows), ROWS_PER_STEP):
             data.append(pack_row_chunk(rows[place : place + ROWS_PER_STEP]))
             yield
-        self.publishing -= 1
-        if reading < self.published.get(number, 0):
+        self.unpublished_load_count -= 1
+        if reading < self.last_published_load.get(list_id, 0):
             return
-        self.published[number] = reading
+        self.last_published_load[list_id] = reading
         try:
-            page, place = self.tables.locate_row_list(number)
+            page, place = self.tables.locate_row_list(list_id)
             page.publish_encoded_rows(place, b"".join(data))
         except ShmError as error:
             self.child.log.error("list too long", reason=error)
 
-    def _apply_list(self, number: int) -> Iterator[None]:
+    def _apply_list(self, list_id: int) -> Iterator[None]:
         """Load a domain, address or dialplan list from shared memory into this worker.
 
         This is a generator, so that SIP messages can be handled while a long list is loaded.
         """
-        page, place = self.tables.locate_row_list(number)
+        page, place = self.tables.locate_row_list(list_id)
         found = page.read_encoded_rows(place)
         if found is None:
             return  # it is being published right now
         generation, data = found
-        if number == DOMAINS_LIST:
+        if list_id == DOMAINS_LIST:
             rows = list(unpack_rows(data))
             self.worker.identity.domains.load_rows(rows)
             self.worker.registrar.rules.domains.load_rows(rows)
-        elif hash(data) != self.applied_hashes.get(number):
+        elif hash(data) != self.applied_content_hashes.get(list_id):
             rules: AddressGroups | Dialplan = self.worker.features[PolicyServices].dialplan
-            if number == ADDRESSES_LIST:
+            if list_id == ADDRESSES_LIST:
                 rules = self.worker.features[AddressGroups]
-            self.being_applied.add(number)
+            self.lists_being_applied.add(list_id)
             yield from rules.replace_rules_in_steps(unpack_rows(data))
-            self.being_applied.discard(number)
-            self.applied_hashes[number] = hash(data)
+            self.lists_being_applied.discard(list_id)
+            self.applied_content_hashes[list_id] = hash(data)
             if self.child.first:
-                self._log_invalid_rows(NAMES[number], rules)
-        self.seen[number] = generation
+                self._log_invalid_rows(TABLE_NAME_BY_LIST[list_id], rules)
+        self.applied_generations[list_id] = generation
 
     def _log_invalid_rows(self, table: str, rules: AddressGroups | Dialplan) -> None:
         """Log the invalid rows of an address or dialplan table."""
@@ -287,38 +302,38 @@ class StepwiseTask(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Run the next step and schedule the following one, unless the task is finished."""
         for _ in self.steps:
-            self.worker.layer.timers.start(now, STEP_SECONDS, self, timer)
+            self.worker.layer.timers.start(now, TASK_STEP_INTERVAL_S, self, timer)
             return
 
 
 class PendingListQuery(Pending):
     """Pending query for a database list, which also accepts a late result."""
 
-    def __init__(self, loaded: Callable[[Any], None]) -> None:
+    def __init__(self, callback: Callable[[Any], None]) -> None:
         super().__init__()
-        self.loaded = loaded
+        self.callback = callback
 
     def finish(self, result: Any) -> None:
         """Pass a result to the callback; after a `TIMED_OUT` timeout, the real result may still
         follow.
         """
         Pending.finish(self, result)
-        self.loaded(result)
+        self.callback(result)
 
 
 class CallbackWaiter:
     """Adapter that passes a finished `Pending` to a callback."""
 
-    def __init__(self, loaded: Callable[[Pending], None]) -> None:
-        self.loaded = loaded
+    def __init__(self, callback: Callable[[Pending], None]) -> None:
+        self.callback = callback
 
     def resume(self, pending: Pending) -> None:
         """Call the callback with the finished or timed-out query."""
-        self.loaded(pending)
+        self.callback(pending)
 
 
 def setup_database_access(
-    child: ChildProcessContext, worker: WorkerContext, ask: StorageQueryFunction
+    child: ChildProcessContext, worker: WorkerContext, send_query: StorageQueryFunction
 ) -> DatabaseListLoader | None:
     """Set up a worker's user lookup, authentication and lists; None if no database is used."""
     tables = child.tables.access_tables
@@ -327,8 +342,8 @@ def setup_database_access(
     settings = child.config.auth
     answers = build_query_cache(child.config.auth, tables)
 
-    def ask_kind(kind: bytes, fields: list[Field], pending: Pending) -> None:
-        ask(KINDS[kind], fields, pending)
+    def ask_kind(kind: bytes, fields: list[ColumnValue], pending: Pending) -> None:
+        send_query(USER_QUERY_KINDS[kind], fields, pending)
 
     ask_policy = PolicyPasswords(worker, ask_kind).send_query
     worker.features[UserLookup] = UserLookup(
@@ -339,7 +354,7 @@ def setup_database_access(
         worker.features[Authentication] = Authentication(
             rules, nonces, tables.nonces, worker.features[UserLookup]
         )
-    lists = DatabaseListLoader(child, tables, worker, ask)
+    lists = DatabaseListLoader(child, tables, worker, send_query)
     worker.internal_messages[int(InternalMessage.CREDENTIALS)] = worker.features[
         UserLookup
     ].on_worker_notification
@@ -384,9 +399,9 @@ def auth_rules_for_child(child: ChildProcessContext) -> AuthenticationRules:
     return build_auth_rules(child.config, child.listeners[0].host)
 
 
-def broadcast_credentials_result(child: ChildProcessContext, news: bytes) -> None:
+def broadcast_credentials_result(child: ChildProcessContext, notification: bytes) -> None:
     """Broadcast the result of a credentials query to the other workers."""
     tables = child.tables
     for worker in tables.places.active_slots():
         if worker != child.index and tables.inboxes[worker] is not None:
-            send_internal_message(child, worker, InternalMessage.CREDENTIALS, news)
+            send_internal_message(child, worker, InternalMessage.CREDENTIALS, notification)

@@ -23,23 +23,24 @@ Outgoing = tuple[bytes, Address, int, Transaction | None]
 
 BATCH: Final = 64
 BACKLOG: Final = 3  # consecutive full batches that mean this worker is overloaded
-MOST_BYTES: Final = 65_536
-MOST_DISCARDED: Final = 65_536
-LOOKED_AT: Final = 2_048  # bytes of a banned source's datagram checked for an emergency call
-SEND_PATIENCE_MS: Final = 20
+MAX_DATAGRAM_BYTES: Final = 65_536
+MAX_DISCARDED_DATAGRAMS: Final = 65_536
+# bytes of a banned source's datagram checked for an emergency call
+EMERGENCY_CHECK_BYTES: Final = 2_048
+SEND_TIMEOUT_MS: Final = 20
 SO_TIMESTAMPNS: Final = 35  # asm-generic/socket.h
 SO_MEMINFO: Final = 55
 MEMINFO: Final = struct.Struct("9I")  # linux/sock_diag.h; the last is SK_MEMINFO_DROPS
 TIMESPEC: Final = struct.Struct("qq")
 # Harmless receive errors: nothing to read, or an ICMP error for an earlier datagram.
-NOTHING: Final = (BlockingIOError, InterruptedError, ConnectionRefusedError)
+HARMLESS_RECEIVE_ERRORS: Final = (BlockingIOError, InterruptedError, ConnectionRefusedError)
 
 
 def is_dropped_by_flood_guard(guard: FloodGuard, sockaddr: bytes, data: bytes) -> bool:
     """Return True if the flood guard drops a datagram; responses are exempt and not counted."""
     if data.startswith(b"SIP/2.0") or not guard.should_drop(source_key_from_sockaddr(sockaddr)):
         return False
-    if guard.admit_emergency_check() and guard.is_emergency_exempt(data[:LOOKED_AT]):
+    if guard.admit_emergency_check() and guard.is_emergency_exempt(data[:EMERGENCY_CHECK_BYTES]):
         return False
     guard.count_drop()
     return True
@@ -52,9 +53,9 @@ class DatagramSocket:
         self.fd = fd
         self.listener = listener
         self.guard: FloodGuard | None = None
-        self.siblings: Any = None
+        self.anycast_router: Any = None
         self.waited_ns = 0
-        self.refusal = 0  # errno of the last failed send
+        self.last_send_errno = 0  # errno of the last failed send
         self._full_batches = 0
         self._socket = socket.socket(fileno=fd)
         self._socket.setsockopt(socket.SOL_SOCKET, SO_TIMESTAMPNS, 1)
@@ -75,7 +76,7 @@ class DatagramSocket:
         Datagrams that this worker handles are appended to `batch`. The others are passed to the
         worker that owns their call.
         """
-        found = self._take(min(limit, BATCH), now_ns)
+        found = self._read_datagrams(min(limit, BATCH), now_ns)
         self.waited_ns = min(max(now_ns - found[0][0], 0), most_ns) if found else 0
         received_ns = now_ns - self.waited_ns
         self._full_batches = self._full_batches + 1 if len(found) == limit else 0
@@ -83,12 +84,15 @@ class DatagramSocket:
         for _, source, data in found:
             if self.guard is not None and is_dropped_by_flood_guard(self.guard, source, data):
                 continue
-            if self.siblings is not None and self.siblings.divert_if_not_local(
+            if self.anycast_router is not None and self.anycast_router.divert_if_not_local(
                 self.listener, source, data
             ):
                 continue
-            if dispatch.pongs is not None and (pong := parse_ping_response(data)) >= 0:
-                dispatch.pongs.append(pong)
+            if (
+                dispatch.keepalive_responses is not None
+                and (pong := parse_ping_response(data)) >= 0
+            ):
+                dispatch.keepalive_responses.append(pong)
                 continue
             datagram = (self.listener, source, received_ns, data)
             if spread or not is_stateless_request(data):
@@ -99,23 +103,25 @@ class DatagramSocket:
             batch.append(datagram)
         return len(found)
 
-    def _take(self, limit: int, now_ns: int) -> list[tuple[int, bytes, bytes]]:
+    def _read_datagrams(self, limit: int, now_ns: int) -> list[tuple[int, bytes, bytes]]:
         """Read up to `limit` datagrams as (kernel timestamp, source sockaddr, data)."""
         found: list[tuple[int, bytes, bytes]] = []
         while len(found) < limit:
             try:
-                data, notes, _, name = self._socket.recvmsg(MOST_BYTES, 64, socket.MSG_DONTWAIT)
-            except NOTHING:
+                data, notes, _, name = self._socket.recvmsg(
+                    MAX_DATAGRAM_BYTES, 64, socket.MSG_DONTWAIT
+                )
+            except HARMLESS_RECEIVE_ERRORS:
                 break
             stamp = notes[0][2] if notes else b""
             seconds, ns = TIMESPEC.unpack(stamp) if len(stamp) == TIMESPEC.size else (0, now_ns)
-            found.append((seconds * 1_000_000_000 + ns, _sockaddr(name), data))
+            found.append((seconds * 1_000_000_000 + ns, _to_raw_sockaddr(name), data))
         return found
 
     def discard_queued(self) -> int:
-        """Discard up to `MOST_DISCARDED` queued datagrams and return how many there were."""
+        """Discard up to `MAX_DISCARDED_DATAGRAMS` queued datagrams and return their number."""
         discarded = 0
-        while discarded < MOST_DISCARDED and (found := self._take(BATCH, 0)):
+        while discarded < MAX_DISCARDED_DATAGRAMS and (found := self._read_datagrams(BATCH, 0)):
             discarded += len(found)
         return discarded
 
@@ -128,29 +134,29 @@ class DatagramSocket:
         """Send each outbox entry; append those that fail permanently to `failed`."""
         for entry in outbox:
             try:
-                self._send(entry[0], _name(entry[1]))
+                self._send(entry[0], _to_socket_tuple(entry[1]))
             except OSError as error:
-                self.refusal = error.errno or 0
+                self.last_send_errno = error.errno or 0
                 failed.append(entry)
 
     def _send(self, data: bytes, name: tuple[str | int, ...]) -> None:
-        """Send one datagram, waiting up to `SEND_PATIENCE_MS` if the send buffer is full."""
+        """Send one datagram, waiting up to `SEND_TIMEOUT_MS` if the send buffer is full."""
         try:
             self._socket.sendto(data, socket.MSG_DONTWAIT, name)
         except BlockingIOError:
             poll = select.poll()
             poll.register(self.fd, select.POLLOUT)
-            poll.poll(SEND_PATIENCE_MS)
+            poll.poll(SEND_TIMEOUT_MS)
             self._socket.sendto(data, socket.MSG_DONTWAIT, name)
 
 
-def _sockaddr(name: tuple[str, int] | tuple[str, int, int, int]) -> bytes:
+def _to_raw_sockaddr(name: tuple[str, int] | tuple[str, int, int, int]) -> bytes:
     """Convert a Python socket address tuple into raw sockaddr bytes."""
     raw = parse_address(name[0].partition("%")[0].encode(), name[1]).sockaddr
     return raw if len(name) == 2 else raw[:24] + struct.pack("=I", name[3])
 
 
-def _name(address: Address) -> tuple[str | int, ...]:
+def _to_socket_tuple(address: Address) -> tuple[str | int, ...]:
     """Convert an `Address` into a Python socket address tuple."""
     host = address.host.decode().strip("[]")
     if not address.is_v6:

@@ -78,13 +78,13 @@ cdef enum:
     VECTORS = 512
     WINDOW = 256  # entries sorted at a time: rank and index must each fit in one byte
     BACKLOG = 3  # consecutive full batches that mean this worker is overloaded
-    MOST_DISCARDED = 65536
+    MAX_DISCARDED_DATAGRAMS = 65536
     CONTROL = 32
-    SEND_PATIENCE_MS = 20
+    SEND_TIMEOUT_MS = 20
     MOST_PLAIN = 65536  # maximum datagrams sent singly after segmentation fails repeatedly
     SOL_UDP = 17
     UDP_SEGMENT = 103  # linux/udp.h
-    LOOKED_AT = 2048  # bytes of a banned source's datagram checked for an emergency call
+    EMERGENCY_CHECK_BYTES = 2048  # how much of a banned datagram is checked for an emergency
     STAMP = 64  # buffer for the kernel's receive timestamp
     SO_TIMESTAMPNS = 35  # asm-generic/socket.h
     SO_MEMINFO = 55  # asm-generic/socket.h
@@ -100,7 +100,7 @@ cdef bint is_stopped(FloodGuard guard, const unsigned char *sockaddr, const char
         return False
     if not guard.should_drop(source_number(sockaddr)):
         return False
-    size = min(size, <size_t>LOOKED_AT)
+    size = min(size, <size_t>EMERGENCY_CHECK_BYTES)
     if guard.admit_emergency_check() and guard.is_emergency_exempt(PyBytes_FromStringAndSize(data,
         size)):
         return False
@@ -141,7 +141,7 @@ cdef class DatagramSocket:
     cdef readonly int listener
     cdef public int plain  # datagrams to send singly before segmentation is tried again
     cdef int refusals  # segmentation failures since the last success
-    cdef readonly int refusal  # errno of the last failed send
+    cdef readonly int last_send_errno  # errno of the last failed send
     cdef mmsghdr *incoming
     cdef mmsghdr *outgoing
     cdef iovec *into
@@ -151,7 +151,7 @@ cdef class DatagramSocket:
     cdef char *controls
     cdef bytes last_source
     cdef public FloodGuard guard
-    cdef public object siblings  # intercepts datagrams that belong to another anycast node
+    cdef public object anycast_router  # intercepts datagrams that belong to another anycast node
     cdef int full_batches
     cdef int written  # headers of `incoming` whose length the kernel may have changed
     cdef char *stamp
@@ -161,7 +161,7 @@ cdef class DatagramSocket:
         self.fd = fd
         self.listener = listener
         self.last_source = b""
-        self.guard = self.siblings = None
+        self.guard = self.anycast_router = None
         self.incoming = <mmsghdr *>calloc(BATCH, sizeof(mmsghdr))
         self.outgoing = <mmsghdr *>calloc(BATCH, sizeof(mmsghdr))
         self.into = <iovec *>calloc(BATCH, sizeof(iovec))
@@ -209,8 +209,8 @@ cdef class DatagramSocket:
         cdef int i, count, spread
         cdef bytes data, source
         cdef FloodGuard guard = self.guard
-        cdef object siblings = self.siblings
-        cdef list pongs = dispatch.pongs
+        cdef object siblings = self.anycast_router
+        cdef list pongs = dispatch.keepalive_responses
         cdef int64_t received_ns, pong
         cdef object moment  # received_ns as one Python object shared by the batch
         self.waited_ns = 0
@@ -262,11 +262,11 @@ cdef class DatagramSocket:
         return when.tv_sec * 1000000000 + when.tv_nsec
 
     def discard_queued(self):
-        """Discard up to MOST_DISCARDED queued datagrams and return how many there were."""
+        """Discard up to MAX_DISCARDED_DATAGRAMS queued datagrams and return how many there were."""
         cdef int count = BATCH
         cdef int discarded = 0
         self.written = BATCH
-        while count == BATCH and discarded < MOST_DISCARDED:
+        while count == BATCH and discarded < MAX_DISCARDED_DATAGRAMS:
             count = recvmmsg(self.fd, self.incoming, BATCH, MSG_DONTWAIT, NULL)
             if count > 0:
                 discarded += count
@@ -296,7 +296,7 @@ cdef class DatagramSocket:
         """Send (data, address, listener, transaction) entries, keeping each call's order.
 
         Entries that fail permanently are appended to `failed`. A full send buffer is waited for at
-        most SEND_PATIENCE_MS.
+        most SEND_TIMEOUT_MS.
         """
         cdef Py_ssize_t at = 0
         cdef Py_ssize_t end = len(outbox)
@@ -322,7 +322,7 @@ cdef class DatagramSocket:
                 self.plain = min(run << min(self.refusals, 16), MOST_PLAIN)
                 self.refusals += 1
             else:
-                self.refusal = errno
+                self.last_send_errno = errno
                 failed.append(outbox[at])
                 at += 1
 
@@ -402,7 +402,7 @@ cdef class DatagramSocket:
         waiting.fd = self.fd
         waiting.events = POLLOUT
         waiting.revents = 0
-        return poll(&waiting, 1, SEND_PATIENCE_MS) > 0
+        return poll(&waiting, 1, SEND_TIMEOUT_MS) > 0
 
 
 cdef list in_runs(list outbox):

@@ -13,7 +13,7 @@ cdef int FIRST_STREAM_LISTENER, HANDED_OFF, INBOX_FULL, FULL, WAKE
 
 @cython.final
 cdef class DrainingWorker:
-    cdef readonly int place
+    cdef readonly int worker_index
     cdef readonly DrainingCalls calls
     cdef readonly Inbox inbox
     cdef readonly tuple listeners
@@ -28,18 +28,19 @@ cdef class CallDispatcher:
     cdef readonly Counters counters
     cdef readonly dict workers_to_wake
     cdef readonly list predecessors
-    cdef public list pongs
+    cdef public list keepalive_responses
     cpdef bint hand_over_stateful_request(self, int listener, bytes sockaddr, bytes data) except *
-    @cython.locals(call="uint32_t", owner=int)
+    @cython.locals(call_id_hash="uint32_t", owner=int)
     cpdef bint pass_to_owner(
         self, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *
     @cython.locals(each=DrainingWorker, number=int)
     cpdef bint pass_to_draining_worker(
-        self, uint32_t call, int listener, bytes sockaddr, uint64_t received_ns, bytes data
+        self, uint32_t call_id_hash, int listener, bytes sockaddr, uint64_t received_ns, bytes data
     ) except *
     @cython.locals(outcome=int)
     cdef push_to_inbox(
-        self, int place, Inbox inbox, int listener, bytes sockaddr, uint64_t received_ns, bytes data
+        self, int worker_index, Inbox inbox, int listener, bytes sockaddr, uint64_t received_ns,
+        bytes data
     )
     cpdef wake_sleeping_workers(self)

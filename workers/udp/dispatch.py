@@ -22,7 +22,7 @@ HANDED_OFF = ids.HANDED_OFF
 INBOX_FULL = ids.INBOX_FULL
 FULL = rings.FULL
 FIRST_STREAM_LISTENER = constants.FIRST_STREAM_LISTENER
-WAKE = rings.WAKE
+WAKE = rings.QUEUED_NEEDS_WAKEUP
 
 
 class DrainingWorker:
@@ -34,12 +34,12 @@ class DrainingWorker:
 
     def __init__(
         self,
-        place: int,
+        worker_index: int,
         calls: DrainingCalls,
         inbox: Inbox,
         listeners: tuple[int, ...],
     ) -> None:
-        self.place = place
+        self.worker_index = worker_index
         self.calls = calls
         self.inbox = inbox
         self.listeners = listeners
@@ -64,15 +64,15 @@ class CallDispatcher:
         self.workers_to_wake: dict[int, Inbox] = {}
         self.predecessors: list[DrainingWorker] | None = None
         # NAT keepalive responses; None if they are not collected
-        self.pongs: list[int] | None = None
+        self.keepalive_responses: list[int] | None = None
 
     def owns_call_id(self, call_id: bytes) -> bool:
         """Return True if this worker owns new calls with this Call-ID."""
         return self.shards.owning_worker(hash_call_id(call_id)) == self.index
 
-    def set_draining_workers(self, predecessors: list[DrainingWorker]) -> None:
+    def set_draining_workers(self, draining_workers: list[DrainingWorker]) -> None:
         """Set the draining workers, whose remaining calls are still routed to them."""
-        self.predecessors = predecessors or None
+        self.predecessors = draining_workers or None
 
     def hand_over_stateful_request(self, listener: int, sockaddr: bytes, data: bytes) -> bool:
         """Pass a request that turned out to need state to the worker that owns its Call-ID.
@@ -86,12 +86,12 @@ class CallDispatcher:
 
     def pass_to_owner(self, listener: int, sockaddr: bytes, received_ns: int, data: bytes) -> bool:
         """Pass a datagram to the worker that owns its call; return False if that is this worker."""
-        call = datagram_call_id_hash(data)
+        call_id_hash = datagram_call_id_hash(data)
         if self.predecessors is not None and self.pass_to_draining_worker(
-            call, listener, sockaddr, received_ns, data
+            call_id_hash, listener, sockaddr, received_ns, data
         ):
             return True
-        owner = self.shards.owning_worker(call)
+        owner = self.shards.owning_worker(call_id_hash)
         if owner == self.index or owner >= len(self.inboxes):
             return False
         inbox = self.inboxes[owner]
@@ -101,20 +101,22 @@ class CallDispatcher:
         return True
 
     def pass_to_draining_worker(
-        self, call: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
+        self, call_id_hash: int, listener: int, sockaddr: bytes, received_ns: int, data: bytes
     ) -> bool:
         """Pass a datagram to the draining worker that has its call; return False if none has."""
         for each in self.predecessors or ():
-            if each.calls.contains_call(call):
+            if each.calls.contains_call(call_id_hash):
                 number = listener if listener >= FIRST_STREAM_LISTENER else each.listeners[listener]
                 if number >= 0:
-                    self.push_to_inbox(each.place, each.inbox, number, sockaddr, received_ns, data)
+                    self.push_to_inbox(
+                        each.worker_index, each.inbox, number, sockaddr, received_ns, data
+                    )
                     return True
         return False
 
     def push_to_inbox(
         self,
-        place: int,
+        worker_index: int,
         inbox: Inbox,
         listener: int,
         sockaddr: bytes,
@@ -128,7 +130,7 @@ class CallDispatcher:
             return
         self.counters.add(HANDED_OFF, 1)
         if outcome == WAKE:
-            self.workers_to_wake[place] = inbox
+            self.workers_to_wake[worker_index] = inbox
 
     def wake_sleeping_workers(self) -> None:
         """Wake the workers that were asleep when a datagram was put into their inbox."""

@@ -14,19 +14,19 @@ class DrainingCallPublisher:
     """
 
     def __init__(self, published: DrainingCalls, layer: TransactionLayer) -> None:
-        self.published = published
+        self.shared_calls = published
         self.layer = layer
         self.calls: set[int] = set()
-        for call in layer.call_id_hashes():
-            self.publish_call(call)
+        for call_id_hash in layer.call_id_hashes():
+            self.publish_call(call_id_hash)
 
-    def publish_call(self, call: int) -> None:
+    def publish_call(self, call_id_hash: int) -> None:
         """Add a Call-ID hash to the shared set of calls that this draining worker still handles.
 
         If the set is full, the call's messages are recognized by their Via branches instead (R4).
         """
-        if call not in self.calls and self.published.add(call):
-            self.calls.add(call)
+        if call_id_hash not in self.calls and self.shared_calls.add(call_id_hash):
+            self.calls.add(call_id_hash)
 
     def publish_outgoing_calls(self, outbox: list[Outgoing]) -> None:
         """Register the Call-IDs of a draining worker's outgoing messages in shared memory.
@@ -44,6 +44,6 @@ class DrainingCallPublisher:
         The new workers then stop passing messages of those calls to this worker.
         """
         ended = self.calls - self.layer.call_id_hashes()
-        for call in ended:
-            self.published.remove(call)
+        for call_id_hash in ended:
+            self.shared_calls.remove(call_id_hash)
         self.calls -= ended

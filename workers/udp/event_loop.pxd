@@ -13,10 +13,10 @@ from workers.system.wakeups cimport ChangeRingReaders
 
 cdef int HANDED_IN, INBOX_WAKEUPS, NEIGHBOUR_DATAGRAMS, RECEIVED_DATAGRAMS
 cdef int SEND_ERRORS, SENT_DATAGRAMS, STALE_DATAGRAMS, TURNS
-cdef int BATCH, EVENTS, TRANSPORT_ERROR
-cdef double TIMER_SLACK_S, PONG_BATCH_SLEEP_S, TIMEOUT_CHECK_S, SECOND, STALE_SECONDS
+cdef int MAX_BATCH_DATAGRAMS, MAX_EPOLL_EVENTS, TRANSPORT_ERROR
+cdef double TIMER_SLACK_S, PONG_BATCH_SLEEP_S, TIMEOUT_CHECK_S, SECOND, STALE_AFTER_STALL_S
 cdef double BUSY_POLL_INTERVAL_S, LONG_ITERATION_S, _IDLE_SECONDS
-cdef Py_ssize_t MIN_BATCH
+cdef Py_ssize_t MIN_BATCH_DATAGRAMS
 
 @cython.final
 cdef class WorkerEventLoop:
@@ -25,10 +25,10 @@ cdef class WorkerEventLoop:
     cdef readonly TransactionLayer layer
     cdef readonly Counters counters
     cdef readonly list sockets
-    cdef public list reading
+    cdef public list sockets_being_read
     cdef public dict by_descriptor
     cdef list ready_sockets
-    cdef readonly dict senders
+    cdef readonly dict socket_by_listener
     cdef readonly CallDispatcher dispatch
     cdef readonly Inbox inbox
     cdef readonly int wake_fd
@@ -37,10 +37,10 @@ cdef class WorkerEventLoop:
     cdef readonly FloodGuard guard
     cdef readonly list timeout_checks
     cdef double next_timeout_check_at
-    cdef readonly list each_second
-    cdef double second_at
+    cdef readonly list once_per_second_tasks
+    cdef double next_second_tick_at
     cdef public double last_iteration_at
-    cdef double emptied_at
+    cdef double sockets_emptied_at
     cdef readonly TrafficStats traffic
     cdef readonly long long waited_ns
     cdef readonly long long backlog_ns
@@ -49,8 +49,8 @@ cdef class WorkerEventLoop:
     cdef public double max_sleep_s
     cdef public StreamSender streams
     cdef public object draining_publisher
-    cdef Py_ssize_t pongs
-    cdef bint may_nap, has_backlog
+    cdef Py_ssize_t keepalive_responses
+    cdef bint may_sleep_for_keepalives, has_backlog
     cdef double next_busy_poll_at
     cdef readonly Py_ssize_t batch_size
     cdef double cpu_time_at_full_batch
@@ -58,12 +58,12 @@ cdef class WorkerEventLoop:
     cdef public list ready_neighbour_sockets
     @cython.locals(ready=list, now=double, is_due=bint)
     cpdef list run_until_event(self, object poll, double checked_at)
-    @cython.locals(batch=list, count=Py_ssize_t, more=bint, handed_in=list, stood_still=double,
+    @cython.locals(batch=list, count=Py_ssize_t, more=bint, handed_in=list, stalled_s=double,
                    received_ns="long long", handed_ns="long long", finished_at=double)
     cpdef bint run_iteration(self) except *
     @cython.locals(pongs=Py_ssize_t)
-    cdef _gather_pongs(self, Py_ssize_t count, bint more)
-    @cython.locals(count=Py_ssize_t, received=Py_ssize_t, now=double, most_ns="long long",
+    cdef _plan_keepalive_batching(self, Py_ssize_t count, bint has_backlog)
+    @cython.locals(count=Py_ssize_t, received=Py_ssize_t, now=double, max_wait_ns="long long",
                    reading=list)
     cdef Py_ssize_t receive_batch(self, long long now_ns, list batch) except -1
     cdef _record_queue_delay(self, long long waited_ns, bint is_full)
@@ -75,10 +75,10 @@ cdef class WorkerEventLoop:
     cdef long long _update_clocks(self) except? 0
     @cython.locals(count=Py_ssize_t)
     cdef Py_ssize_t _read_neighbour_sockets(
-        self, long long now_ns, long long most_ns, list batch
+        self, long long now_ns, long long max_wait_ns, list batch
     ) except -1
     @cython.locals(count=Py_ssize_t)
-    cdef _discard_stale_datagrams(self, double stood_still)
+    cdef _discard_stale_datagrams(self, double stalled_s)
     cpdef run_timers(self, double now)
     @cython.locals(outbox=list, datagrams=list, failed=list)
     cpdef send_outbox(self)

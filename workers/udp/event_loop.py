@@ -41,13 +41,13 @@ if TYPE_CHECKING:
 Event = tuple[int, int]  # a descriptor and its epoll event mask
 
 Poll = Callable[[float, int], list[Event]]  # epoll.poll
-BATCH = 64
-EVENTS = 16  # per epoll call; the default allocates room for a thousand each time
-MIN_BATCH = 8  # minimum batch size, however slow each message is
+MAX_BATCH_DATAGRAMS = 64
+MAX_EPOLL_EVENTS = 16  # per epoll call; the default allocates room for a thousand each time
+MIN_BATCH_DATAGRAMS = 8  # minimum batch size, however slow each message is
 LONG_ITERATION_S = 0.002  # seconds of work after which responses should be sent
 IDLE_SECONDS = 0.1  # maximum sleep between heartbeats while the worker is busy
 _IDLE_SECONDS = IDLE_SECONDS  # a C constant for compiled code
-STALE_SECONDS = 2.0  # after a stall this long, queued datagrams are considered stale
+STALE_AFTER_STALL_S = 2.0  # after a stall this long, queued datagrams are considered stale
 SECOND = 1.0
 PONG_BATCH_SLEEP_S = 0.002  # seconds to let NAT keepalive responses accumulate, saving wake-ups
 TIMEOUT_CHECK_S = 0.05  # seconds between timeout checks
@@ -75,11 +75,11 @@ class WorkerEventLoop:
         self.layer = core.worker.layer
         self.counters = core.worker.counters
         self.sockets = sockets
-        self.reading: list[DatagramSocket] = []  # the sockets currently being read
+        self.sockets_being_read: list[DatagramSocket] = []  # the sockets currently being read
         self.by_descriptor: dict[int, DatagramSocket] = {}  # the same sockets, by descriptor
         # sockets that epoll found readable; None if not polled
         self.ready_sockets: list[DatagramSocket] | None = None
-        self.senders = {sock.listener: sock for sock in reversed(sockets)}
+        self.socket_by_listener = {sock.listener: sock for sock in reversed(sockets)}
         self.dispatch = dispatch
         self.inbox = inbox
         self.wake_fd = wake_fd
@@ -94,11 +94,11 @@ class WorkerEventLoop:
         self.timeout_checks: list[Callable[[float], None]] = []
         # time of the next timeout check; iterations may be much shorter
         self.next_timeout_check_at = 0.0
-        self.each_second: list[Callable[[], None]] = []
-        self.second_at = 0.0
+        self.once_per_second_tasks: list[Callable[[], None]] = []
+        self.next_second_tick_at = 0.0
         # start of the last iteration; 0 if no stale data can be queued
         self.last_iteration_at = 0.0
-        self.emptied_at = 0.0  # start of the last iteration that emptied the sockets
+        self.sockets_emptied_at = 0.0  # start of the last iteration that emptied the sockets
         self.traffic = TrafficStats(self.counters)
         self.waited_ns = 0  # queueing time of the oldest datagram in this iteration
         self.backlog_ns = 0  # the same, counting only queues that were not emptied
@@ -107,13 +107,14 @@ class WorkerEventLoop:
         # maximum duration of the next sleep; reset after each sleep
         self.max_sleep_s = _IDLE_SECONDS
         self.streams: StreamSender | None = None  # None if only UDP is configured
-        self.pongs = 0  # NAT keepalive responses not yet processed by the pinger
-        self.may_nap = False  # only NAT keepalive responses arrived, and more will follow
+        self.keepalive_responses = 0  # NAT keepalive responses not yet processed by the pinger
+        # only NAT keepalive responses arrived, and more will follow
+        self.may_sleep_for_keepalives = False
         # set while draining: publishes calls before sending
         self.draining_publisher: DrainingCallPublisher | None = None
         self.has_backlog = False  # the last iteration left datagrams in a socket
         self.next_busy_poll_at = 0.0
-        self.batch_size = BATCH  # current batch size
+        self.batch_size = MAX_BATCH_DATAGRAMS  # current batch size
         self.cpu_time_at_full_batch = 0.0  # CPU time after the last full batch
 
     def run_until_event(self, poll: Poll, checked_at: float) -> list[Event]:
@@ -129,7 +130,7 @@ class WorkerEventLoop:
             if is_due and (self.has_backlog or not self.inbox.is_empty):
                 # Under overload the queues never empty, so epoll would never be polled.
                 self.next_busy_poll_at = now + BUSY_POLL_INTERVAL_S
-                ready = poll(0, EVENTS)
+                ready = poll(0, MAX_EPOLL_EVENTS)
             if ready:
                 return ready
             self.run_iteration()
@@ -139,11 +140,11 @@ class WorkerEventLoop:
     def run_iteration(self) -> bool:
         """Run one iteration: receive, route, fire timers, send. Return True if a batch was full."""
         received_ns = self._update_clocks()
-        stood_still = self.worker.now - self.last_iteration_at
-        if stood_still > STALE_SECONDS and self.last_iteration_at > 0:
-            self._discard_stale_datagrams(stood_still)
-        if self.emptied_at <= 0:
-            self.emptied_at = (
+        stalled_s = self.worker.now - self.last_iteration_at
+        if stalled_s > STALE_AFTER_STALL_S and self.last_iteration_at > 0:
+            self._discard_stale_datagrams(stalled_s)
+        if self.sockets_emptied_at <= 0:
+            self.sockets_emptied_at = (
                 self.last_iteration_at if self.last_iteration_at > 0 else self.worker.now
             )
         self.last_iteration_at = self.worker.now
@@ -165,7 +166,7 @@ class WorkerEventLoop:
             self.last_received_at = self.last_iteration_at
             self.counters.add(RECEIVED_DATAGRAMS, count)
             self.counters.add(TURNS, 1)
-            self._gather_pongs(count, more)
+            self._plan_keepalive_batching(count, more)
             return more  # only keepalive responses or handed-off datagrams: nothing to do
         self.timers_run_at = self.worker.now
         if handed_in:
@@ -187,20 +188,22 @@ class WorkerEventLoop:
         self._adapt_batch_size(self.backlog_ns > 0)
         return more
 
-    def _gather_pongs(self, count: int, more: bool) -> None:
+    def _plan_keepalive_batching(self, count: int, has_backlog: bool) -> None:
         """Decide whether the worker may sleep briefly so that NAT keepalive responses accumulate.
 
         It may if this iteration received nothing else. Handling these responses in batches saves
         wake-ups.
         """
-        pongs = len(self.dispatch.pongs or ())
-        self.may_nap = not more and pongs == self.pongs + count
-        self.pongs = pongs
+        pongs = len(self.dispatch.keepalive_responses or ())
+        self.may_sleep_for_keepalives = (
+            not has_backlog and pongs == self.keepalive_responses + count
+        )
+        self.keepalive_responses = pongs
 
     def process_internal_messages(self) -> list[Incoming]:
         """Process internal messages during start-up; return the datagrams found in the inbox."""
         self._update_clocks()
-        came = self.inbox.pop_batch(BATCH)
+        came = self.inbox.pop_batch(MAX_BATCH_DATAGRAMS)
         self.core.receive_batch([each for each in came if each[0] == INTERNAL_LISTENER])
         self.run_timers(self.worker.now)
         return [each for each in came if each[0] != INTERNAL_LISTENER]
@@ -214,9 +217,9 @@ class WorkerEventLoop:
         self.cpu_time_at_full_batch = time.thread_time() if is_full else 0.0
         took = self.cpu_time_at_full_batch - before if before > 0 else 0.0
         if took > LONG_ITERATION_S:
-            self.batch_size = max(self.batch_size // 2, MIN_BATCH)
+            self.batch_size = max(self.batch_size // 2, MIN_BATCH_DATAGRAMS)
         elif took < LONG_ITERATION_S / 4:
-            self.batch_size = min(self.batch_size * 2, BATCH)
+            self.batch_size = min(self.batch_size * 2, MAX_BATCH_DATAGRAMS)
 
     def receive_batch(self, now_ns: int, batch: list[Incoming]) -> int:
         """Read datagrams from the readable sockets and append this worker's own to `batch`.
@@ -225,20 +228,20 @@ class WorkerEventLoop:
         """
         now = self.worker.now
         # Cap queueing times, because the wall clock may have been changed.
-        most_ns = int((now - self.emptied_at) * 1e9)
+        max_wait_ns = int((now - self.sockets_emptied_at) * 1e9)
         count = 0
         self.waited_ns = self.backlog_ns = 0
-        reading = self.reading if self.ready_sockets is None else self.ready_sockets
+        reading = self.sockets_being_read if self.ready_sockets is None else self.ready_sockets
         self.ready_sockets = None
         for sock in reading:
-            received = sock.receive(self.dispatch, now_ns, most_ns, batch, self.batch_size)
+            received = sock.receive(self.dispatch, now_ns, max_wait_ns, batch, self.batch_size)
             if received:
                 count += received
                 self._record_queue_delay(sock.waited_ns, received == self.batch_size)
         if self.backlog_ns == 0:
-            self.emptied_at = now
+            self.sockets_emptied_at = now
         if self.ready_neighbour_sockets:
-            count += self._read_neighbour_sockets(now_ns, most_ns, batch)
+            count += self._read_neighbour_sockets(now_ns, max_wait_ns, batch)
         if len(batch) < count:
             self.dispatch.wake_sleeping_workers()
         return count
@@ -260,29 +263,29 @@ class WorkerEventLoop:
         shedder.observe_queue_delay(waited, standing, self.worker.now)
         shedder.set_age_cutoffs(waited, standing, now_ns)
 
-    def _read_neighbour_sockets(self, now_ns: int, most_ns: int, batch: list[Incoming]) -> int:
+    def _read_neighbour_sockets(self, now_ns: int, max_wait_ns: int, batch: list[Incoming]) -> int:
         """Read datagrams from the sockets of the next worker, which this one helps when idle.
 
         Append those for this worker to `batch`, and return the number read.
         """
         count = 0
         for sock in self.ready_neighbour_sockets:
-            count += sock.receive(self.dispatch, now_ns, most_ns, batch)
+            count += sock.receive(self.dispatch, now_ns, max_wait_ns, batch)
         self.ready_neighbour_sockets = []
         self.counters.add(NEIGHBOUR_DATAGRAMS, count)
         return count
 
-    def _discard_stale_datagrams(self, stood_still: float) -> None:
+    def _discard_stale_datagrams(self, stalled_s: float) -> None:
         """Discard the datagrams that were queued while this process was stopped or starved.
 
         Their senders will retransmit or have failed over to another node, where an old REGISTER
         would undo newer registrations.
         """
         count = 0
-        for sock in (*self.reading, *self.neighbours.values()):
+        for sock in (*self.sockets_being_read, *self.neighbours.values()):
             count += sock.discard_queued()
         self.counters.add(STALE_DATAGRAMS, count)
-        self.worker.log.warning("stood still", seconds=round(stood_still, 1), dropped=count)
+        self.worker.log.warning("stood still", seconds=round(stalled_s, 1), dropped=count)
 
     def set_flood_guard(self, guard: FloodGuard | None) -> None:
         """Install a new flood guard on all sockets, after a configuration change."""
@@ -304,7 +307,7 @@ class WorkerEventLoop:
         """
         try:
             self.layer.timers.fire_due(now)
-            if self.resolver.running or self.resolver.waiting:
+            if self.resolver.active_lookups or self.resolver.lookups_by_query:
                 self.resolver.process_timeouts()
             if now >= self.next_timeout_check_at:
                 self.next_timeout_check_at = now + TIMEOUT_CHECK_S
@@ -312,9 +315,9 @@ class WorkerEventLoop:
                     expire(now)
         except Exception as error:  # noqa: BLE001 - one transaction must not end a worker
             self.core.log_internal_error(error)
-        if now >= self.second_at:
-            self.second_at = now + SECOND
-            for act in self.each_second:
+        if now >= self.next_second_tick_at:
+            self.next_second_tick_at = now + SECOND
+            for act in self.once_per_second_tasks:
                 act()
 
     def send_outbox(self) -> None:
@@ -325,10 +328,10 @@ class WorkerEventLoop:
             self.draining_publisher.publish_outgoing_calls(outbox)
         failed: list[Outgoing] = []
         datagrams = outbox if self.streams is None else self.streams.send_requests(outbox, failed)
-        if len(self.senders) == 1:
+        if len(self.socket_by_listener) == 1:
             self.sockets[0].send(datagrams, failed)
         else:
-            for listener, sender in self.senders.items():
+            for listener, sender in self.socket_by_listener.items():
                 sender.send([entry for entry in datagrams if entry[2] == listener], failed)
         if self.streams is not None:
             self.streams.send_responses(failed)
@@ -360,17 +363,17 @@ class WorkerEventLoop:
         """Return a log text that explains why a message could not be sent."""
         if address.transport:
             return "the connection is closed" if address.flow else "no streams process is available"
-        sock = self.senders.get(listener, self.sockets[0])
-        return os.strerror(sock.refusal)
+        sock = self.socket_by_listener.get(listener, self.sockets[0])
+        return os.strerror(sock.last_send_errno)
 
     def wait_for_events(self, poll: Poll) -> list[Event]:
         """Sleep in `poll` until an event arrives; return the events this loop does not handle."""
-        if self.may_nap:
-            self.may_nap = False
+        if self.may_sleep_for_keepalives:
+            self.may_sleep_for_keepalives = False
             time.sleep(PONG_BATCH_SLEEP_S)
         if not self.inbox.request_wakeup():
             return []
-        ready = poll(self.poll_timeout_s(), EVENTS)
+        ready = poll(self.poll_timeout_s(), MAX_EPOLL_EVENTS)
         self.max_sleep_s = _IDLE_SECONDS
         self.inbox.cancel_wakeup_request()
         self.ready_sockets = []
@@ -395,7 +398,7 @@ class WorkerEventLoop:
         wait = self.max_sleep_s
         now = time.monotonic()
         if wait > _IDLE_SECONDS:
-            wait = min(wait, self.second_at - now)
+            wait = min(wait, self.next_second_tick_at - now)
         deadline = self.layer.timers.next_deadline()
         # delay timers slightly: a message will probably wake the worker anyway
         if deadline is not None:

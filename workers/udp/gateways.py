@@ -26,18 +26,23 @@ class GatewayUpdater:
     """Applies gateway and media relay changes from a reload or the database to a worker."""
 
     def __init__(
-        self, child: ChildProcessContext, worker: WorkerContext, engines: MediaRelayUpdater | None
+        self,
+        child: ChildProcessContext,
+        worker: WorkerContext,
+        media_relay_updater: MediaRelayUpdater | None,
     ) -> None:
         tables = child.tables
         self._child = child
         self._worker = worker
-        self._engines = engines
+        self._media_relay_updater = media_relay_updater
         self._config: Config | None = None  # configuration at the last refresh
-        self._source = GatewayDefinitionSource(child.config.node.runtime_dir, tables.gateways)
-        self._known = GatewayStateStore(tables.destinations, child.config.node.id, worker.clock)
+        self._definitions = GatewayDefinitionSource(child.config.node.runtime_dir, tables.gateways)
+        self._state_store = GatewayStateStore(
+            tables.destinations, child.config.node.id, worker.clock
+        )
         self._addresses = GatewayAddresses(worker)
         worker.internal_messages[int(InternalMessage.PROBE)] = GatewayProber(worker).start_probe
-        worker.internal_messages[int(InternalMessage.REGISTER)] = self._register
+        worker.internal_messages[int(InternalMessage.REGISTER)] = self._start_outbound_registration
         worker.internal_messages[int(InternalMessage.SYNC_GATEWAYS)] = self._on_sync
         self.tick()
 
@@ -48,7 +53,7 @@ class GatewayUpdater:
         The tables are then loaded, possibly from an old snapshot, or have proved unreadable.
         """
         wanted = {name for name, each in self._child.config.gateways.items() if each.table}
-        read = self._source.table_data  # an old snapshot lacks newly configured sets
+        read = self._definitions.table_data  # an old snapshot lacks newly configured sets
         has_engines = RELAYS_KEY in read or not self._child.config.media.table
         is_there = has_engines and wanted <= read.get("groups", {}).keys()
         return is_there or self._child.tables.gateways.db_load_attempts > 0
@@ -61,19 +66,19 @@ class GatewayUpdater:
     def apply_published_lists(self) -> None:
         """Rebuild the worker's gateways and media relays if their definitions have changed."""
         table, config = self._child.tables.gateways, self._child.config
-        is_new = self._source.reload_if_changed(config.gateways)
+        is_new = self._definitions.reload_if_changed(config.gateways)
         if is_new:
-            self._worker.features[Gateways] = gateways = build_gateways(self._source, table)
+            self._worker.features[Gateways] = gateways = build_gateways(self._definitions, table)
             gateways.load_timeouts(config.gateways)
-            sync_gateway_disabled_flags(self._source, table, self._known)
+            sync_gateway_disabled_flags(self._definitions, table, self._state_store)
             # their addresses are protected from the first request on
             self._addresses.refresh_addresses()
         if is_new or config is not self._config:  # a reload resets the worker's local host names
             self._config = config
-            register_advertised_hostnames(self._worker, self._source.groups)
-            if self._engines is not None:
-                self._engines.set_relays_and_hold_music(
-                    build_media_relay_sets(config.media, self._source.table_data),
+            register_advertised_hostnames(self._worker, self._definitions.groups)
+            if self._media_relay_updater is not None:
+                self._media_relay_updater.set_relays_and_hold_music(
+                    build_media_relay_sets(config.media, self._definitions.table_data),
                     config.media.music,
                 )
 
@@ -82,6 +87,6 @@ class GatewayUpdater:
         self.apply_published_lists()
         confirm_sync(self._child, reply_address)
 
-    def _register(self, data: bytes) -> None:
+    def _start_outbound_registration(self, data: bytes) -> None:
         """Start an outbound registration with a carrier, as requested by the timekeeper."""
         TrunkRegistration(self._worker, GatewayRegistration.decode(data)).send_register()

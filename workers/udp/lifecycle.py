@@ -31,11 +31,14 @@ if TYPE_CHECKING:
     from workers.udp.event_loop import WorkerEventLoop
     from workers.udp.tallies import WorkerCounterPublisher
 
-BEAT_MS: Final = 100
+HEARTBEAT_INTERVAL_MS: Final = 100
 # wait for responses at shutdown; calls still ringing continue elsewhere
 RESPONSE_WAIT_S: Final = 3.0
-ACK_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
-RETRY_AFTER: Final = (5, 15)  # seconds; by then another node has the address, or this one is back
+ACK_WAIT_S: Final = 1.0  # time to wait for the ACK of a 200 that was just sent
+RETRY_AFTER_RANGE_S: Final = (
+    5,
+    15,
+)  # seconds; by then another node has the address, or this one is back
 TIMESPEC: Final = struct.Struct("qq")
 DRAINING_COMMANDS: Final = frozenset({WorkerCommand.DRAIN, WorkerCommand.CLOSE})
 
@@ -48,27 +51,27 @@ class WorkerLifecycle:
         child: ChildProcessContext,
         loop: WorkerEventLoop,
         poller: select.epoll,
-        tallies: WorkerCounterPublisher,
+        counter_publisher: WorkerCounterPublisher,
         predecessors: list[DrainingWorker],
-        use_policy: Callable[[], None],
+        reinstall_policy: Callable[[], None],
     ) -> None:
         self.child = child
-        self.tallies = tallies
+        self.counter_publisher = counter_publisher
         self.predecessors = predecessors
         self.places = child.tables.places
-        self.place = child.index
+        self.worker_index = child.index
         self.loop = loop
         self.worker = loop.worker
         self.poller = poller
-        self.bell = select.poll()
+        self.supervisor_poll = select.poll()
         for fd in (child.stop_fd, child.parent_fd):
-            self.bell.register(fd, select.POLLIN)
+            self.supervisor_poll.register(fd, select.POLLIN)
         self.command = WorkerCommand.PREPARE
-        self.seen = -1
+        self.seen_table_version = -1
         # times of the shutdown command and the last final INVITE response
-        self.refused_at = self.answered_at = 0.0
-        self.invites = 0  # INVITEs without a final response
-        self.use_policy = use_policy  # called when refuses() has changed
+        self.rejecting_since = self.last_invite_final_at = 0.0
+        self.open_invite_count = 0  # INVITEs without a final response
+        self.reinstall_policy = reinstall_policy  # called when refuses() has changed
 
     # -- before serving ----------------------------------------------------------------------------
 
@@ -77,19 +80,19 @@ class WorkerLifecycle:
 
         Return False if the worker must exit instead.
         """
-        self.places.report_phase(self.place, WorkerPhase.READY)
+        self.places.report_phase(self.worker_index, WorkerPhase.READY)
         while True:
-            order = self.places.get_command(self.place)
+            order = self.places.get_command(self.worker_index)
             # after reading the command, so a committed revision is applied before serving
             self.child.heartbeat()
             if order is not WorkerCommand.PREPARE:
                 return order is not WorkerCommand.LEAVE
-            if not self.wait_for_supervisor(BEAT_MS):
+            if not self.wait_for_supervisor(HEARTBEAT_INTERVAL_MS):
                 return False
 
-    def wait_for_supervisor(self, most_ms: int) -> bool:
-        """Wait up to `most_ms` for a wake-up from the supervisor; return False if it is gone."""
-        for fd, _ in self.bell.poll(most_ms):
+    def wait_for_supervisor(self, timeout_ms: int) -> bool:
+        """Wait up to `timeout_ms` for a wake-up from the supervisor; return False if it is gone."""
+        for fd, _ in self.supervisor_poll.poll(timeout_ms):
             if fd == self.child.parent_fd:
                 return False
             self.clear_wakeup()
@@ -104,7 +107,7 @@ class WorkerLifecycle:
 
     def poll_command(self) -> bool:
         """Execute and acknowledge the supervisor's current command; return False to exit."""
-        version, order = self.places.version, self.places.get_command(self.place)
+        version, order = self.places.version, self.places.get_command(self.worker_index)
         if order is not self.command:
             before, self.command = self.command, order
             if before is WorkerCommand.PREPARE and order is not WorkerCommand.LEAVE:
@@ -112,17 +115,17 @@ class WorkerLifecycle:
             if order in DRAINING_COMMANDS and before not in DRAINING_COMMANDS:
                 self._drain()
             elif order is WorkerCommand.REFUSE:
-                self.refused_at = self.worker.now
-                self.use_policy()
-        if version != self.seen:
+                self.rejecting_since = self.worker.now
+                self.reinstall_policy()
+        if version != self.seen_table_version:
             self.on_worker_table_change()
         if order is WorkerCommand.LEAVE:
             return False
         if self.command is not WorkerCommand.SERVE:
             self._report_progress()
-        if version != self.seen:
-            self.seen = version
-            self.places.acknowledge_version(self.place, version)
+        if version != self.seen_table_version:
+            self.seen_table_version = version
+            self.places.acknowledge_version(self.worker_index, version)
         return True
 
     def _start_serving(self) -> None:
@@ -130,35 +133,41 @@ class WorkerLifecycle:
         self._set_read_sockets(self.loop.sockets)
         # a restart: the loop discards datagrams that have been queued too long
         if self.child.previous_heartbeat_at:
-            waited_s = max((_longest_wait_s(each.fd) for each in self.loop.sockets), default=0.0)
+            waited_s = max(
+                (_oldest_datagram_age_s(each.fd) for each in self.loop.sockets), default=0.0
+            )
             self.loop.last_iteration_at = max(
                 self.child.previous_heartbeat_at, time.monotonic() - waited_s
             )
-        before = self.tallies.start_counting_drops(self.places.socket_drop_baseline(self.place))
-        self.places.set_socket_drop_baseline(self.place, before)
-        self.places.report_phase(self.place, WorkerPhase.SERVING)
+        before = self.counter_publisher.start_counting_drops(
+            self.places.socket_drop_baseline(self.worker_index)
+        )
+        self.places.set_socket_drop_baseline(self.worker_index, before)
+        self.places.report_phase(self.worker_index, WorkerPhase.SERVING)
 
-    def _set_read_sockets(self, wanted: list[Any]) -> None:
+    def _set_read_sockets(self, sockets: list[Any]) -> None:
         """Register exactly these sockets with epoll for reading."""
-        wanted_fds = {each.fd: each for each in wanted}
+        wanted_fds = {each.fd: each for each in sockets}
         before = self.loop.by_descriptor
         for fd in before.keys() - wanted_fds.keys():
             self.poller.unregister(fd)
         for fd in wanted_fds.keys() - before.keys():
             # the kernel wakes only one of the sleeping readers (neighbours.py)
             self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
-        self.loop.reading, self.loop.by_descriptor = wanted, wanted_fds
+        self.loop.sockets_being_read, self.loop.by_descriptor = sockets, wanted_fds
 
     def _drain(self) -> None:
         """Start draining: new workers read the sockets, and calls in progress stay here."""
-        self.tallies.stop_counting_drops()
+        self.counter_publisher.stop_counting_drops()
         dispatch = self.loop.dispatch
         # keep the old mapping; the shared one now belongs to the new workers
         dispatch.shards = dispatch.shards.copy()
-        kept = self.child.tables.kept[self.place]
+        kept = self.child.tables.kept[self.worker_index]
         assert kept is not None
         self.loop.draining_publisher = DrainingCallPublisher(kept, self.worker.layer)
-        self.loop.each_second.append(self.loop.draining_publisher.unpublish_finished_calls)
+        self.loop.once_per_second_tasks.append(
+            self.loop.draining_publisher.unpublish_finished_calls
+        )
 
     def on_worker_table_change(self) -> None:
         """React to a change in the worker table, such as another worker draining or exiting.
@@ -168,21 +177,21 @@ class WorkerLifecycle:
         """
         places = self.places
         # a worker index may have been reused by a newer generation
-        own = places.generation(self.place)
+        own = places.generation(self.worker_index)
         self.loop.dispatch.set_draining_workers(
             [
                 each
                 for each in self.predecessors
-                if places.get_command(each.place) is WorkerCommand.DRAIN
-                and places.generation(each.place) < own
+                if places.get_command(each.worker_index) is WorkerCommand.DRAIN
+                and places.generation(each.worker_index) < own
             ]
         )
         if self.command in DRAINING_COMMANDS:
-            ours = places.retained_listeners(self.place)
+            ours = places.retained_listeners(self.worker_index)
             self._set_read_sockets(
                 [each for each in self.loop.sockets if ours >> each.listener & 1]
             )
-            self.use_policy()
+            self.reinstall_policy()
 
     # -- remaining work ----------------------------------------------------------------------------
 
@@ -191,7 +200,7 @@ class WorkerLifecycle:
         unfinished = self.count_unfinished_requests()
         has_more = bool(unfinished) or self.expects_more_messages()
         phase = WorkerPhase.DRAINING if has_more else WorkerPhase.EMPTY
-        self.places.report_phase(self.place, phase, unfinished)
+        self.places.report_phase(self.worker_index, phase, unfinished)
 
     def count_unfinished_requests(self) -> int:
         """Return the number of requests that still await a response in this worker.
@@ -202,7 +211,7 @@ class WorkerLifecycle:
         worker = self.worker
         delayed = worker.features.get(DelayedRegisterResponses)
         parked = 0 if delayed is None else len(delayed.queue)
-        waits = not self.places.is_stopping or worker.now - self.refused_at < RESPONSE_WAIT_S
+        waits = not self.places.is_stopping or worker.now - self.rejecting_since < RESPONSE_WAIT_S
         return (
             worker.pendings.count
             + parked
@@ -221,22 +230,22 @@ class WorkerLifecycle:
             for one in layer.servers.list_by_method("INVITE")
             if one.state < TransactionState.COMPLETED
         ]
-        before, self.invites = self.invites, len(open_invites)
-        if self.invites < before:
-            self.answered_at = worker.now
-        return self.answered_at > 0 and worker.now - self.answered_at < ACK_S
+        before, self.open_invite_count = self.open_invite_count, len(open_invites)
+        if self.open_invite_count < before:
+            self.last_invite_final_at = worker.now
+        return self.last_invite_final_at > 0 and worker.now - self.last_invite_final_at < ACK_WAIT_S
 
     def wrap_policy_for_draining(self, policy: Policy) -> Policy:
         """Return the policy to run, wrapped to reject new requests while stopping or draining."""
         if self.command is WorkerCommand.REFUSE:
             return reject_new_requests(policy, None, self.worker.counters)
-        if self.command in DRAINING_COMMANDS and self.loop.reading:
-            closing = frozenset(each.listener for each in self.loop.reading)
+        if self.command in DRAINING_COMMANDS and self.loop.sockets_being_read:
+            closing = frozenset(each.listener for each in self.loop.sockets_being_read)
             return reject_new_requests(policy, closing, self.worker.counters)
         return policy
 
 
-def _longest_wait_s(fd: int) -> float:
+def _oldest_datagram_age_s(fd: int) -> float:
     """Return how many seconds the oldest datagram has been queued in a socket, or 0."""
     with suppress(OSError), socket.socket(fileno=os.dup(fd)) as sock:
         room = socket.CMSG_SPACE(TIMESPEC.size)
@@ -256,6 +265,6 @@ def reject_new_requests(
             await policy(request)
             return
         counters.add(REFUSED_STOPPING, 1)
-        request.reply(503, headers=b"Retry-After: %d\r\n" % random.randint(*RETRY_AFTER))
+        request.reply(503, headers=b"Retry-After: %d\r\n" % random.randint(*RETRY_AFTER_RANGE_S))
 
     return decide

@@ -28,26 +28,26 @@ from workers.settings.media import NG_PORT
 from workers.settings.value_types import parse_endpoint
 from workers.udp.resolver import SocketWatcher
 
-MAX_READS: Final = 64  # maximum responses read in one go
+MAX_RESPONSES_PER_READ: Final = 64  # maximum responses read in one go
 
 
 class MediaRelaySockets:
     """Connected UDP sockets to media relays, so that only the relays' datagrams are received."""
 
     def __init__(self, watch: SocketWatcher) -> None:
-        self._watch = watch
-        self._by_engine: dict[str, socket.socket] = {}
+        self._watch_socket = watch
+        self._by_relay_address: dict[str, socket.socket] = {}
         self.by_descriptor: dict[int, socket.socket] = {}
 
-    def send(self, engine: str, datagram: bytes) -> None:
+    def send(self, relay_address: str, datagram: bytes) -> None:
         """Send a datagram to a media relay; errors are ignored because it is retransmitted."""
         # an address in another node's dialog record may be invalid
         with suppress(OSError, ValueError):
-            opened = self._by_engine.get(engine) or self._open(engine)
+            opened = self._by_relay_address.get(relay_address) or self._open_socket(relay_address)
             opened.send(datagram)
 
-    def _open(self, engine: str) -> socket.socket:
-        where = parse_endpoint(engine, NG_PORT)
+    def _open_socket(self, relay_address: str) -> socket.socket:
+        where = parse_endpoint(relay_address, NG_PORT)
         family = socket.AF_INET6 if ":" in where.host else socket.AF_INET
         opened = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
@@ -55,13 +55,13 @@ class MediaRelaySockets:
         except OSError:
             opened.close()
             raise
-        self._by_engine[engine] = self.by_descriptor[opened.fileno()] = opened
-        self._watch(opened.fileno(), True, False)
+        self._by_relay_address[relay_address] = self.by_descriptor[opened.fileno()] = opened
+        self._watch_socket(opened.fileno(), True, False)
         return opened
 
     def receive(self, fd: int, media: MediaAnchor, core: ProxyCore) -> None:
         """Read and process a media relay's responses; an exception affects only that response."""
-        for _ in range(MAX_READS):
+        for _ in range(MAX_RESPONSES_PER_READ):
             try:
                 datagram = self.by_descriptor[fd].recv(DATAGRAM_BYTES)
             except OSError:  # nothing more to read, or the relay is unreachable
@@ -80,25 +80,24 @@ class MediaRelayUpdater:
     def __init__(
         self, child: ChildProcessContext, worker: WorkerContext, sockets: MediaRelaySockets
     ) -> None:
-        self._table = child.tables.gateways
-        self._sets: MediaRelaySets = {}
-        self._unused: set[tuple[int, str]] | None = (
-            None  # (set, relay) pairs disabled in that set but enabled in another
-        )
-        self._known = GatewayStateStore(
+        self._gateway_table = child.tables.gateways
+        self._relay_sets: MediaRelaySets = {}
+        # (set, relay) pairs disabled in that set but enabled in another
+        self._disabled_in_set: set[tuple[int, str]] | None = None
+        self._state_store = GatewayStateStore(
             child.tables.destinations, child.config.node.id, worker.clock
         )
         name = f"{child.config.node.id:x}.{os.getpid():x}.{time.time_ns():x}"
-        self._engines = MediaRelayClient(worker, self._table, sockets.send, name)
-        self._media = MediaAnchor(worker, self._engines)
-        install_media(worker, self._media)
+        self._relay_client = MediaRelayClient(worker, self._gateway_table, sockets.send, name)
+        self._media_anchor = MediaAnchor(worker, self._relay_client)
+        install_media(worker, self._media_anchor)
 
     def set_relays_and_hold_music(self, sets: MediaRelaySets, music: str) -> None:
         """Set the media relays for new calls and the music on hold file."""
-        self._media.music = music
-        self._media.playback_failed.clear()
-        self._sets = sets
-        self._unused = None
+        self._media_anchor.music = music
+        self._media_anchor.playback_failed.clear()
+        self._relay_sets = sets
+        self._disabled_in_set = None
         self.tick()
 
     def tick(self) -> None:
@@ -106,7 +105,7 @@ class MediaRelayUpdater:
 
         This is called once a second and whenever the list of relays changes.
         """
-        sets, known = self._sets, self._known
+        sets, known = self._relay_sets, self._state_store
         unused = {
             (number, entry.uri)
             for number, entries in sets.items()
@@ -114,13 +113,13 @@ class MediaRelayUpdater:
             if not is_relay_enabled(number, entry, known)
             and is_relay_enabled_in_any_set(sets, entry, known)
         }
-        if unused != self._unused:
-            self._unused = unused
-            self._engines.set_relays(build_relay_gateways(sets, self._table), unused)
+        if unused != self._disabled_in_set:
+            self._disabled_in_set = unused
+            self._relay_client.set_relays(build_relay_gateways(sets, self._gateway_table), unused)
         for entry in iter_media_relays(sets):
-            row = self._table.find_row(entry.name.encode())
+            row = self._gateway_table.find_row(entry.name.encode())
             if row >= 0:
-                self._table.write_u32(
+                self._gateway_table.write_u32(
                     row, DISABLED, not is_relay_enabled_in_any_set(sets, entry, known)
                 )
-        self._engines.tick()
+        self._relay_client.tick()

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 TICK_INTERVAL_S: Final = 0.2
 PONGS_PER_MESSAGE: Final = 4_096  # ping numbers per internal message
-TRIES: Final = 1_000  # each try succeeds with probability 1 / number of workers
+MAX_CALL_ID_ATTEMPTS: Final = 1_000  # each try succeeds with probability 1 / number of workers
 
 
 class NatPinger:
@@ -35,7 +35,7 @@ class NatPinger:
         self.child = child
         self.worker = worker
         self.dispatch, self.traffic = loop.dispatch, loop.traffic
-        self.next_at = 0.0
+        self.next_tick_at = 0.0
         self.call_id = b""
         registrar = worker.registrar
         self.pings = NatPingScheduler(
@@ -45,20 +45,23 @@ class NatPinger:
             child.tables.cluster,
         )
         worker.nat_pings = self.pings
-        worker.internal_messages[int(InternalMessage.PONGS)] = self._on_forwarded_pongs
+        worker.internal_messages[int(InternalMessage.PONGS)] = self._on_forwarded_responses
 
     def tick(self, now: float) -> None:
         """Process collected keepalive responses and send the NAT pings that are due."""
         interval = self.child.config.nat.ping
-        if now < self.next_at:
+        if now < self.next_tick_at:
             return
-        self.next_at = now + TICK_INTERVAL_S
+        self.next_tick_at = now + TICK_INTERVAL_S
         workers = self.child.tables.places.active_slots()
         # while tracing, responses must take the normal path to be seen
         aside = interval and self.traffic.tap is None
-        pongs, self.dispatch.pongs = self.dispatch.pongs, [] if aside else None
-        if pongs:
-            self._on_pongs(pongs, workers)
+        responses, self.dispatch.keepalive_responses = (
+            self.dispatch.keepalive_responses,
+            [] if aside else None,
+        )
+        if responses:
+            self._on_keepalive_responses(responses, workers)
         if not interval or not self.worker.registrar.table.count:
             return
         if self.child.index not in workers:
@@ -72,18 +75,18 @@ class NatPinger:
             self.worker.layer.send_stateless(datagram, address, listener)
         self.worker.counters.add(NAT_PINGS, len(due))
 
-    def _on_pongs(self, pongs: list[int], workers: list[int]) -> None:
+    def _on_keepalive_responses(self, responses: list[int], workers: list[int]) -> None:
         """Record keepalive responses and pass those for other workers' pings on to them."""
-        self.traffic.count_keepalive_responses(pongs)
-        self.worker.counters.add(RCV_REPLIES, len(pongs))
-        others = self.pings.record_ping_responses(pongs, self.worker.wall_ms)
+        self.traffic.count_keepalive_responses(responses)
+        self.worker.counters.add(RCV_REPLIES, len(responses))
+        others = self.pings.record_ping_responses(responses, self.worker.wall_ms)
         for at in range(0, len(others), PONGS_PER_MESSAGE):
-            told = array("I", others[at : at + PONGS_PER_MESSAGE]).tobytes()
+            payload = array("I", others[at : at + PONGS_PER_MESSAGE]).tobytes()
             for place in workers:
                 if place != self.child.index:
-                    send_internal_message(self.child, place, InternalMessage.PONGS, told)
+                    send_internal_message(self.child, place, InternalMessage.PONGS, payload)
 
-    def _on_forwarded_pongs(self, data: bytes) -> None:
+    def _on_forwarded_responses(self, data: bytes) -> None:
         """Record keepalive responses that another worker received and passed on."""
         self.pings.record_ping_responses(array("I", data).tolist(), self.worker.wall_ms)
 
@@ -100,7 +103,7 @@ class NatPinger:
         Random Call-IDs are tried until one hashes to this worker. Return b"" if none is found.
         """
         shards = self.child.tables.shards
-        for _ in range(TRIES):
+        for _ in range(MAX_CALL_ID_ATTEMPTS):
             if (
                 self.call_id
                 and shards.owning_worker(hash_call_id(self.call_id)) == self.child.index

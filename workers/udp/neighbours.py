@@ -13,16 +13,16 @@ import select
 from typing import TYPE_CHECKING, Final
 
 from proxy.limits.counters import RECEIVED_DATAGRAMS, TURNS
-from proxy.limits.measures import METHODS, RECEIVED_METHOD
+from proxy.limits.measures import METHODS, RECEIVED_BY_METHOD_COLUMN
 
 if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
     from workers.udp.event_loop import WorkerEventLoop
 
-STOP_HELPING_BATCH: Final = 4  # datagrams per iteration above which helping stops
-START_HELPING_BATCH: Final = 2  # datagrams per iteration at or below which helping starts
+STOP_WATCH_ABOVE_DATAGRAMS: Final = 4  # datagrams per iteration above which helping stops
+START_WATCH_UP_TO_DATAGRAMS: Final = 2  # datagrams per iteration at or below which helping starts
 STATELESS_METHOD_COUNTERS: Final = tuple(
-    RECEIVED_METHOD + METHODS.index(each) for each in ("OPTIONS", "REGISTER")
+    RECEIVED_BY_METHOD_COLUMN + METHODS.index(each) for each in ("OPTIONS", "REGISTER")
 )
 
 
@@ -39,28 +39,32 @@ class NextWorkerSocketWatcher:
         self.sockets = {each.fd: each for each in sockets}
         self.loop = loop
         self.poller = poller
-        self.taken = self.turns = self.alone = 0
+        self.last_datagram_count = self.last_iteration_count = self.last_stateless_count = 0
 
-    def update_watch(self, serves: bool) -> None:
+    def update_watch(self, is_serving: bool) -> None:
         """Decide from recent traffic whether this worker also reads the next worker's sockets.
 
         It does so only at low traffic, to reduce latency. This is called on each heartbeat, and
         immediately when this worker stops reading sockets.
         """
         counters = self.loop.counters
-        turns, taken = counters.get(TURNS), counters.get(RECEIVED_DATAGRAMS)
-        alone = sum(counters.get(each) for each in STATELESS_METHOD_COUNTERS)
-        wanted = serves and should_watch_next_worker(
+        iterations, datagrams = counters.get(TURNS), counters.get(RECEIVED_DATAGRAMS)
+        stateless_requests = sum(counters.get(each) for each in STATELESS_METHOD_COUNTERS)
+        wanted = is_serving and should_watch_next_worker(
             bool(self.loop.neighbours),
-            turns - self.turns,
-            taken - self.taken,
-            alone - self.alone,
+            iterations - self.last_iteration_count,
+            datagrams - self.last_datagram_count,
+            stateless_requests - self.last_stateless_count,
         )
-        self.turns, self.taken, self.alone = turns, taken, alone
+        self.last_iteration_count, self.last_datagram_count, self.last_stateless_count = (
+            iterations,
+            datagrams,
+            stateless_requests,
+        )
         if wanted and not self.loop.neighbours:
             for fd, sock in self.sockets.items():
                 sock.guard = self.loop.guard
-                sock.siblings = self.loop.sockets[0].siblings
+                sock.anycast_router = self.loop.sockets[0].anycast_router
                 self.poller.register(fd, select.EPOLLIN | select.EPOLLEXCLUSIVE)
             self.loop.neighbours = self.sockets
         elif not wanted and self.loop.neighbours:
@@ -69,14 +73,17 @@ class NextWorkerSocketWatcher:
             self.loop.neighbours, self.loop.ready_neighbour_sockets = {}, []
 
 
-def should_watch_next_worker(helped: bool, turns: int, taken: int, alone: int) -> bool:
+def should_watch_next_worker(
+    is_watching: bool, iterations: int, datagrams: int, stateless_requests: int
+) -> bool:
     """Return True if traffic is such that this worker should also read the next worker's sockets.
 
     Traffic must be low, and at least half of it must be REGISTER or OPTIONS requests, which any
-    worker can handle. `taken` is the number of datagrams received in `turns` loop iterations, and
-    `alone` is the number of such requests among them.
+    worker can handle. `datagrams` is the number of datagrams received in `iterations` loop
+    iterations, and `stateless_requests` is the number of such requests among them.
     """
     return (
-        taken <= (STOP_HELPING_BATCH if helped else START_HELPING_BATCH) * turns
-        and taken <= 2 * alone
+        datagrams
+        <= (STOP_WATCH_ABOVE_DATAGRAMS if is_watching else START_WATCH_UP_TO_DATAGRAMS) * iterations
+        and datagrams <= 2 * stateless_requests
     )

@@ -11,7 +11,7 @@ from proxy.shm.process_table import Counters
 from workers.runtime.logs import Log
 from workers.settings.sections import Config
 
-CALM_S: Final = 5  # seconds without load shedding after which the overload is over
+OVERLOAD_END_DELAY_S: Final = 5  # seconds without load shedding after which the overload is over
 
 
 def build_overload_rules(config: Config) -> OverloadRules:
@@ -37,15 +37,15 @@ class OverloadLogger:
         self._shedder = shedder
         self._counters = counters
         self._log = log
-        self._seconds = 0  # duration of the current overload
-        self._calm = 0  # trailing seconds without load shedding
+        self._overload_duration_s = 0  # duration of the current overload
+        self._seconds_without_shedding = 0  # trailing seconds without load shedding
 
     def tick(self) -> None:
         """Check the shedding rate and log the start or end of an overload; call once a second."""
         pressure = self._shedder.pressure
-        if not self._seconds:
+        if not self._overload_duration_s:
             if pressure > 0:
-                self._seconds = 1
+                self._overload_duration_s = 1
                 self._counters.add(OVERLOADS, 1)
                 self._log.warning(
                     "overloaded",
@@ -53,8 +53,10 @@ class OverloadLogger:
                     turned_away=f"{pressure:.0%}",
                 )
             return
-        self._seconds += 1
-        self._calm = 0 if pressure > 0 else self._calm + 1
-        if self._calm >= CALM_S:
-            self._log.notice("overload ended", seconds=self._seconds - self._calm)
-            self._seconds = self._calm = 0
+        self._overload_duration_s += 1
+        self._seconds_without_shedding = 0 if pressure > 0 else self._seconds_without_shedding + 1
+        if self._seconds_without_shedding >= OVERLOAD_END_DELAY_S:
+            self._log.notice(
+                "overload ended", seconds=self._overload_duration_s - self._seconds_without_shedding
+            )
+            self._overload_duration_s = self._seconds_without_shedding = 0

@@ -32,7 +32,7 @@ from proxy.features.sql_location.sql_only import SqlOnlyClient
 from proxy.features.stored_requests.request_store import RequestStore
 from proxy.limits.counters import INBOX_FULL
 from proxy.shm.location_table import LocationTable
-from proxy.shm.node_conditions import READS_SUBSCRIBERS, publish_condition
+from proxy.shm.node_conditions import USES_SUBSCRIBER_DB_KEY, publish_condition
 from proxy.shm.process_table import Counters
 from proxy.shm.table_ids import READER_STORAGE
 from proxy.shm.timed_runs import PeriodicTaskRuns
@@ -70,9 +70,9 @@ from workers.udp.tallies import WorkerCounterPublisher
 from workers.udp.tracing import TraceTapInstaller
 
 MAX_FINAL_ITERATIONS = 1_000
-QUIET_AFTER_S = 1.0  # idle time after which the worker sleeps longer
+LONG_SLEEP_AFTER_IDLE_S = 1.0  # idle time after which the worker sleeps longer
 # that longer sleep; one second without a heartbeat counts as frozen (health.py)
-QUIET_SLEEP_S = 0.5
+LONG_IDLE_SLEEP_S = 0.5
 INITIAL_LOAD_TIMEOUT_S = 20.0  # database wait at start-up; less than the supervisor's boot deadline
 RESTART_LOAD_TIMEOUT_S = 1.0  # the same wait for a restarted worker, whose calls are waiting
 STARTUP_POLL_MS = 5
@@ -86,7 +86,7 @@ class UdpWorker:
         self.child = child
         revision = WorkerConfigRevision(child, load_initial_policy(child))
         counters = child.tables.slots.counters(child.slot)
-        self.trimmer = MemoryTrimmer()
+        self.memory_trimmer = MemoryTrimmer()
         sockets = wrap_datagram_sockets(child.sockets)
         dispatch = _create_dispatcher(child, counters)
         self.poller = select.epoll()
@@ -105,7 +105,7 @@ class UdpWorker:
             self.resolver.resolve,
             timers.timer_c,
         )
-        self.state_log = enable_dialog_tracking(child, self.worker)
+        self.dialog_state_logger = enable_dialog_tracking(child, self.worker)
         self.worker.hand_over = dispatch.hand_over_stateful_request
         self._setup_http_lookups()
         self.script = revision.script
@@ -120,12 +120,14 @@ class UdpWorker:
             self.resolver,
         )
         faults = self.worker.registrar.error_counts
-        self.tallies = WorkerCounterPublisher(counters, self.layer, self.resolver, faults, sockets)
+        self.counter_publisher = WorkerCounterPublisher(
+            counters, self.layer, self.resolver, faults, sockets
+        )
         self.lifecycle = WorkerLifecycle(
             child,
             self.loop,
             self.poller,
-            self.tallies,
+            self.counter_publisher,
             _find_draining_workers(child),
             self._install_policy,
         )
@@ -153,9 +155,9 @@ class UdpWorker:
     def _setup_housekeeping(self) -> None:
         """Schedule the once-a-second tasks that every worker has."""
         tracing = TraceTapInstaller(self.child, self.worker, self.loop.traffic)
-        self.loop.each_second.extend(
+        self.loop.once_per_second_tasks.extend(
             [
-                self.tallies.publish_counts,
+                self.counter_publisher.publish_counts,
                 self._trim_memory,
                 self._release_old_policies,
                 tracing.update_tap,
@@ -165,23 +167,25 @@ class UdpWorker:
     def _setup_gateways(self) -> None:
         """Set up the once-per-second update of the gateways and their state."""
         self.gateways = GatewayUpdater(self.child, self.worker, self.engines)
-        self.loop.each_second.append(self.gateways.tick)
+        self.loop.once_per_second_tasks.append(self.gateways.tick)
 
     def _setup_overload_control(self) -> None:
         """Set up overload control: load shedding, its logging and the socket filter."""
         child, loop, shedder = self.child, self.loop, self.worker.shedder
         shedder.salt = random_shedding_salt()
-        loop.each_second.append(OverloadLogger(shedder, loop.counters, child.log).tick)
-        early = LoadSheddingSocketFilter(shedder, lambda: loop.reading, loop.counters, child.log)
+        loop.once_per_second_tasks.append(OverloadLogger(shedder, loop.counters, child.log).tick)
+        early = LoadSheddingSocketFilter(
+            shedder, lambda: loop.sockets_being_read, loop.counters, child.log
+        )
         loop.timeout_checks.append(early.update_filters)
 
     def _setup_media_relays(self) -> None:
         """Set up the media relay sockets and updater; requires dialog tracking."""
-        self.engine_sockets = MediaRelaySockets(self.watch_socket)
+        self.media_relay_sockets = MediaRelaySockets(self.watch_socket)
         self.engines: MediaRelayUpdater | None = None
         if CallTracker in self.worker.features:
-            self.engines = MediaRelayUpdater(self.child, self.worker, self.engine_sockets)
-            self.loop.each_second.append(self.engines.tick)
+            self.engines = MediaRelayUpdater(self.child, self.worker, self.media_relay_sockets)
+            self.loop.once_per_second_tasks.append(self.engines.tick)
 
     def _setup_contact_reachability(self) -> None:
         """Set up the features that reach phones behind NAT, on other nodes or asleep.
@@ -218,7 +222,7 @@ class UdpWorker:
             loop.timeout_checks.append(remote.expire_fetched_records)
         self.database_lists = setup_database_access(child, worker, self.storage_client.query)
         if self.database_lists is not None:
-            loop.each_second.append(self.database_lists.tick)
+            loop.once_per_second_tasks.append(self.database_lists.tick)
         delayed_answers = setup_delayed_responses(child, worker)
         if delayed_answers is not None:
             loop.timeout_checks.append(delayed_answers.reject_timed_out_registers)
@@ -249,7 +253,7 @@ class UdpWorker:
         self.policy_tasks.set_handlers(self.script.on_start, self.script.on_event)
         publish_wanted_events(self.child.tables.runs, self.script.on_event)
         reads_subscribers = self.child.config.auth.enabled and self.script.find_password is None
-        publish_condition(self.child.tables.runs, READS_SUBSCRIBERS, reads_subscribers)
+        publish_condition(self.child.tables.runs, USES_SUBSCRIBER_DB_KEY, reads_subscribers)
         revision.apply(self.worker, self.loop)
         self._install_policy()
 
@@ -263,7 +267,7 @@ class UdpWorker:
     def _setup_policy_tasks(self) -> None:
         """Set up the policy's handlers that have no request: timers, start-up and events."""
         self.periodic_tasks = create_task_scheduler(self.child, self.worker)
-        self.loop.each_second.append(self._run_periodic_tasks)
+        self.loop.once_per_second_tasks.append(self._run_periodic_tasks)
         self.policy_tasks = PolicyTasks(self.worker)
         self.worker.internal_messages[InternalMessage.POLICY_EVENT] = self.policy_tasks.on_event
 
@@ -284,8 +288,8 @@ class UdpWorker:
         self.poller.register(loop.wake_fd, select.EPOLLIN | select.EPOLLET)
         for fd in (child.stop_fd, child.parent_fd):
             self.poller.register(fd, select.EPOLLIN)
-        self.tallies.publish_counts()
-        looked = -IDLE_SECONDS
+        self.counter_publisher.publish_counts()
+        last_checked_at = -IDLE_SECONDS
         self.wait_for_initial_data()
         if not lifecycle.wait_until_started():
             return 0
@@ -294,21 +298,21 @@ class UdpWorker:
         loop.timeout_checks.append(waiting.tick)
         loop.run_iteration()
         while True:
-            if self.worker.now - looked >= IDLE_SECONDS:
-                looked = self.worker.now
+            if self.worker.now - last_checked_at >= IDLE_SECONDS:
+                last_checked_at = self.worker.now
                 child.heartbeat()
                 stays = lifecycle.poll_command()
                 self.neighbours.update_watch(lifecycle.command is WorkerCommand.SERVE)
                 if not stays:
                     return self.finish_and_exit()
                 loop.max_sleep_s = self.max_sleep_s()
-            ready = loop.run_until_event(self.poller.poll, looked)
+            ready = loop.run_until_event(self.poller.poll, last_checked_at)
             for fd, events in ready:
                 if fd == child.parent_fd:
                     return 0
                 if fd == child.stop_fd:
                     lifecycle.clear_wakeup()
-                    looked = -IDLE_SECONDS
+                    last_checked_at = -IDLE_SECONDS
                 elif fd in self.watched_fds:
                     self.on_socket_event(fd, events)
             if ready:
@@ -319,10 +323,10 @@ class UdpWorker:
         worker, config = self.worker, self.child.config
         table, delayed = worker.registrar.table, worker.features.get(DelayedRegisterResponses)
         is_busy = (
-            worker.now - self.loop.last_received_at < QUIET_AFTER_S
+            worker.now - self.loop.last_received_at < LONG_SLEEP_AFTER_IDLE_S
             or self.lifecycle.command is not WorkerCommand.SERVE
             or worker.pendings.count
-            or self.resolver.running
+            or self.resolver.active_lookups
             or SqlOnlyClient in worker.features
             or (delayed is not None and delayed.queue)
             or (worker.dialogs is not None and worker.dialogs.store.retry_queue)
@@ -330,14 +334,14 @@ class UdpWorker:
         )
         if is_busy:
             return IDLE_SECONDS
-        return min(QUIET_SLEEP_S, config.workers.slow_seconds / 4)
+        return min(LONG_IDLE_SLEEP_S, config.workers.slow_seconds / 4)
 
     def on_socket_event(self, fd: int, events: int) -> None:
         """Handle an epoll event on a DNS or media relay socket."""
         self.worker.set_time(time.monotonic(), time.time_ns() // 1_000_000)
         media = self.worker.features.get(MediaAnchor)
-        if media is not None and fd in self.engine_sockets.by_descriptor:
-            self.engine_sockets.receive(fd, media, self.loop.core)
+        if media is not None and fd in self.media_relay_sockets.by_descriptor:
+            self.media_relay_sockets.receive(fd, media, self.loop.core)
         else:
             # Socket errors, such as ECONNREFUSED, are consumed by reading.
             readable, writable = bool(events & ~select.EPOLLOUT), bool(events & select.EPOLLOUT)
@@ -363,7 +367,10 @@ class UdpWorker:
                 del waiting[MAX_DEFERRED_DATAGRAMS:]
             if not self.lifecycle.wait_for_supervisor(STARTUP_POLL_MS):
                 return
-            if self.lifecycle.places.get_command(self.lifecycle.place) is WorkerCommand.LEAVE:
+            if (
+                self.lifecycle.places.get_command(self.lifecycle.worker_index)
+                is WorkerCommand.LEAVE
+            ):
                 return
             if time.monotonic() > until:
                 self.child.log.warning("serving before the database is fully loaded")
@@ -379,19 +386,21 @@ class UdpWorker:
         for _ in range(MAX_FINAL_ITERATIONS):
             if not self.loop.run_iteration() and self.loop.inbox.is_empty:
                 break
-        self.tallies.publish_counts()
+        self.counter_publisher.publish_counts()
         return 0
 
     def _trim_memory(self) -> None:
         """Return memory to the system after a traffic flood."""
-        self.trimmer.record_transaction_count(self.layer.slots_used)
+        self.memory_trimmer.record_transaction_count(self.layer.slots_used)
 
     def _setup_dialog_tasks(self) -> None:
         """Register the periodic tasks of dialog tracking, if it is enabled."""
         tracker = self.worker.dialogs
         if tracker is not None:
             self.loop.timeout_checks.append(tracker.store.retry_failed_commits)
-            self.loop.each_second.append(partial(self.state_log.sync_with_log_level, tracker))
+            self.loop.once_per_second_tasks.append(
+                partial(self.dialog_state_logger.sync_with_log_level, tracker)
+            )
 
     def watch_socket(self, fd: int, readable: bool, writable: bool) -> None:
         """Add, modify or remove a DNS or media relay socket in the epoll set."""
@@ -480,12 +489,12 @@ def _retry_after_header(child: ChildProcessContext) -> bytes:
 
 
 def _setup_sql_only_client(
-    child: ChildProcessContext, worker: WorkerContext, questions: StorageClient
+    child: ChildProcessContext, worker: WorkerContext, storage_client: StorageClient
 ) -> SqlOnlyClient | None:
     """Set up the database client for sql-only mode; return None in other modes."""
     if child.config.storage.mode != SQL_ONLY:
         return None
-    remote = SqlOnlyClient(worker, questions.query, _retry_after_header(child))
+    remote = SqlOnlyClient(worker, storage_client.query, _retry_after_header(child))
     worker.features[SqlOnlyClient] = remote
     return remote
 

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from proxy.core.proxy_core import ProxyCore
     from workers.runtime.child import ChildProcessContext
 
-SWEEP_S: Final = 10.0
+EXPIRY_SWEEP_INTERVAL_S: Final = 10.0
 MAX_SYNC_WAIT_S: Final = 10.0  # a node whose peers are down may never become synced
 
 
@@ -40,12 +40,14 @@ class StoredRequestRecovery:
     These are tracked calls in setup, and the stored requests that were waiting for a phone.
     """
 
-    def __init__(self, child: ChildProcessContext, core: ProxyCore, kept: RequestStore) -> None:
+    def __init__(
+        self, child: ChildProcessContext, core: ProxyCore, request_store: RequestStore
+    ) -> None:
         self.child = child
         self.core = core
-        self.kept = kept
+        self.request_store = request_store
         self.cluster = child.tables.cluster
-        self.tag = child.config.location.sharing_tag.encode()
+        self.sharing_tag = child.config.location.sharing_tag.encode()
         self.swept_at = 0.0
         self.sync_deadline = 0.0  # until then, a node that is not synced resumes nothing
         self.waits_for_sync = False
@@ -55,8 +57,10 @@ class StoredRequestRecovery:
             self.watcher = VirtualIpWatcher(core, self.cluster, addresses, self._on_tag_change)
         self.takeover: CallTakeover | None = None
         if CallTracker in core.worker.features:
-            core.worker.features[CallTracker].bridges.resume = partial(resume_transfer, core)
-            self.takeover = CallTakeover(core, kept.process, self._handles_call)
+            core.worker.features[CallTracker].bridges.resume_transfer = partial(
+                resume_transfer, core
+            )
+            self.takeover = CallTakeover(core, request_store.process, self._handles_call)
             self.takeover.watcher = self.watcher
 
     def tick(self, now: float = 0.0) -> None:
@@ -67,10 +71,10 @@ class StoredRequestRecovery:
                 self._on_tag_change()
             if self.takeover is not None:
                 self.takeover.tick()
-        if self.core.worker.now >= self.swept_at + SWEEP_S:
+        if self.core.worker.now >= self.swept_at + EXPIRY_SWEEP_INTERVAL_S:
             self.swept_at = self.core.worker.now
-            if self.kept.table.count:
-                self.kept.delete_expired_requests(self._horizon())
+            if self.request_store.table.count:
+                self.request_store.delete_expired_requests(self._expiry_cutoffs())
 
     def resume_orphaned_requests(self) -> None:
         """Route again the requests that a crashed worker or failed node has left behind.
@@ -92,11 +96,13 @@ class StoredRequestRecovery:
             return
         if self.takeover is not None:
             self.takeover.resume_orphaned_calls()
-        for row in self.kept.list_stored_requests() if self.kept.table.count else ():
+        for row in (
+            self.request_store.list_stored_requests() if self.request_store.table.count else ()
+        ):
             if self._is_orphaned(row) and self._handles_call(datagram_call_id_hash(row.data)):
                 try:
                     request, source = parse(row.data), address_from_sockaddr(row.sockaddr)
-                    until = self.kept.stored_until(stored_request_key(request))
+                    until = self.request_store.stored_until(stored_request_key(request))
                     resume_stored_request(self.core, request, source, row.listener, until)
                 except Exception as error:  # noqa: BLE001 - one request must not cost the others
                     self.core.log_internal_error(error)
@@ -110,15 +116,15 @@ class StoredRequestRecovery:
         if self.cluster is None:
             is_responsible = is_own_node
         else:
-            is_responsible = self.cluster.is_responsible_for(self.tag, row.owner_node)
-        is_other_worker = is_own_node and row.owner_pid != self.kept.process
+            is_responsible = self.cluster.is_responsible_for(self.sharing_tag, row.owner_node)
+        is_other_worker = is_own_node and row.owner_pid != self.request_store.process
         return is_responsible and not (is_other_worker and _is_process_alive(row.owner_pid))
 
-    def _horizon(self) -> BindingExpiryCutoffs:
+    def _expiry_cutoffs(self) -> BindingExpiryCutoffs:
         now = int(time.time())
         if self.cluster is None:
             return standalone_expiry_cutoffs(self.child.config.node.id, now)
-        node, grace, before = self.cluster.expiry_cutoffs(self.tag)
+        node, grace, before = self.cluster.expiry_cutoffs(self.sharing_tag)
         return BindingExpiryCutoffs(node, now, grace, before)
 
 
@@ -132,10 +138,10 @@ def _virtual_ips(child: ChildProcessContext) -> dict[bytes, bytes]:
     }
 
 
-def _is_process_alive(process: int) -> bool:
+def _is_process_alive(pid: int) -> bool:
     """Return True if a process with this PID exists."""
     try:
-        os.kill(process, 0)
+        os.kill(pid, 0)
     except ProcessLookupError:
         return False
     except PermissionError:

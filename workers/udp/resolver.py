@@ -38,22 +38,22 @@ from proxy.core.next_hop.locate import (
     static_addresses,
 )
 from proxy.errors import ConfigError
-from proxy.limits.measures import SLOW_US
+from proxy.limits.measures import SLOW_THRESHOLD_US
 from workers.settings.hosts_file import HOSTS_FILE, read_hosts_file
 
 DNS_PORT = 53
-UNKNOWN_TTL = 60  # c-ares does not report a TTL for every record type
+DEFAULT_TTL_S = 60  # c-ares does not report a TTL for every record type
 NO_SOCKET = -1
 MAX_SEARCH_DOMAINS = 16  # maximum search domains tried for a short name
 FILE_CHECK_INTERVAL_S = 1.0  # interval between checks for file changes
-SLOW_S = SLOW_US / 1_000_000
-_TYPES = {
+SLOW_QUERY_S = SLOW_THRESHOLD_US / 1_000_000
+_CARES_QUERY_TYPES = {
     "A": pycares.QUERY_TYPE_A,
     "AAAA": pycares.QUERY_TYPE_AAAA,
     "SRV": pycares.QUERY_TYPE_SRV,
     "NAPTR": pycares.QUERY_TYPE_NAPTR,
 }
-_NO_RECORDS = (pycares.errno.ARES_ENODATA, pycares.errno.ARES_ENOTFOUND)
+_NO_RECORDS_ERRORS = (pycares.errno.ARES_ENODATA, pycares.errno.ARES_ENOTFOUND)
 
 Callback = Callable[[NextHopResult], object]
 SocketWatcher = Callable[[int, bool, bool], object]
@@ -62,7 +62,7 @@ SocketWatcher = Callable[[int, bool, bool], object]
 class _ActiveLookup:
     """State of one RFC 3263 lookup in progress: its callbacks and pending DNS answers."""
 
-    __slots__ = ("answers", "callbacks", "deadline", "hop", "missing", "search")
+    __slots__ = ("answers", "callbacks", "deadline", "hop", "pending_answer_count", "search")
 
     def __init__(self, hop: NextHop, search: NextHopLookup, deadline: float) -> None:
         self.hop = hop
@@ -70,7 +70,7 @@ class _ActiveLookup:
         self.deadline = deadline
         self.callbacks: list[Callback] = []
         self.answers: list[DnsAnswer] = []
-        self.missing = 0
+        self.pending_answer_count = 0
 
 
 class WatchedFile:
@@ -78,21 +78,21 @@ class WatchedFile:
 
     def __init__(self, path: str) -> None:
         self.path = path
-        self._seen = self._stamp()
-        self._look_at = 0.0
+        self._last_metadata = self._read_metadata()
+        self._next_check_at = 0.0
 
     def has_changed(self, now: float) -> bool:
         """Return True if the file changed since the last check; a missing file is unchanged."""
-        if now < self._look_at:
+        if now < self._next_check_at:
             return False
-        self._look_at = now + FILE_CHECK_INTERVAL_S
-        before, stamp = self._seen, self._stamp()
+        self._next_check_at = now + FILE_CHECK_INTERVAL_S
+        before, stamp = self._last_metadata, self._read_metadata()
         if stamp is None or stamp == before:
             return False
-        self._seen = stamp
+        self._last_metadata = stamp
         return True
 
-    def _stamp(self) -> tuple[int, int, int] | None:
+    def _read_metadata(self) -> tuple[int, int, int] | None:
         try:
             found = Path(self.path).stat()
         except OSError:
@@ -121,38 +121,38 @@ class DnsResolver:
         cache: DnsCache | None = None,
     ) -> None:
         self._servers, self._port = parse_nameservers(nameservers)
-        self._timeout = timeout
+        self._query_timeout_s = timeout
         self._tries = tries
-        self._deadline = 5 * timeout if deadline is None else deadline
-        self._limit = outstanding
+        self._lookup_timeout_s = 5 * timeout if deadline is None else deadline
+        self._max_outstanding_queries = outstanding
         self._families = tuple(families)
         self._transports = tuple(transports)
         self._on_socket = on_socket
         self._hosts_file = WatchedFile(hosts_file)
         self._hosts = read_hosts_file(hosts_file)
-        self._servers_file = WatchedFile(servers_file)
+        self._nameservers_file = WatchedFile(servers_file)
         self._search_file = WatchedFile(servers_file)
-        self._search = read_search_list(servers_file)
+        self._search_list = read_search_list(servers_file)
         self._clock = clock
-        self._uniform = uniform
+        self._random_fraction = uniform
         self._cache = DnsCache() if cache is None else cache
         self._channel: Any = None
-        self._opened_at = 0.0
+        self._channel_opened_at = 0.0
         self._closed = False
         self._fds: dict[int, tuple[bool, bool]] = {}
-        self.running: dict[NextHop, _ActiveLookup] = {}
-        self.waiting: dict[DnsQuery, list[tuple[_ActiveLookup, int]]] = {}
-        self._arrived: deque[tuple[DnsQuery, Any, int | None]] = deque()
-        self._asked_at: dict[DnsQuery, float] = {}
+        self.active_lookups: dict[NextHop, _ActiveLookup] = {}
+        self.lookups_by_query: dict[DnsQuery, list[tuple[_ActiveLookup, int]]] = {}
+        self._undelivered_results: deque[tuple[DnsQuery, Any, int | None]] = deque()
+        self._query_sent_at: dict[DnsQuery, float] = {}
         self.queries = 0
-        self.slow = 0
+        self.slow_query_count = 0
         self.failures = 0
-        self.refused = 0
+        self.rejected_lookup_count = 0
 
     @property
     def outstanding_query_count(self) -> int:
         """The number of DNS queries that are awaiting a response."""
-        return len(self.waiting)
+        return len(self.lookups_by_query)
 
     def sockets_to_watch(self) -> dict[int, tuple[bool, bool]]:
         """Return the sockets to watch, as descriptor -> (readable, writable)."""
@@ -173,67 +173,71 @@ class DnsResolver:
         if listed:
             callback(NextHopResult(static_addresses(hop, listed)))
             return
-        self._find_first([NextHop(name, port, transport) for name in self._names(host)], callback)
+        self._resolve_first_existing(
+            [NextHop(name, port, transport) for name in self._candidate_names(host)], callback
+        )
 
-    def _names(self, host: bytes) -> list[bytes]:
+    def _candidate_names(self, host: bytes) -> list[bytes]:
         """Return the names to try for a host, expanding short names by resolv.conf(5)'s search
         list.
         """
         if self._search_file.has_changed(self._clock()):
-            self._search = read_search_list(self._search_file.path)
+            self._search_list = read_search_list(self._search_file.path)
         name = host.lower()
         dots = name.count(b".")
-        if dots >= self._search.ndots or name.endswith(b".") or not is_dns_name(name):
+        if dots >= self._search_list.ndots or name.endswith(b".") or not is_dns_name(name):
             return [name]
-        longer = [name + b"." + domain for domain in self._search.domains]
+        longer = [name + b"." + domain for domain in self._search_list.domains]
         return [name, *longer] if dots else [*longer, name]
 
-    def _find_first(self, hops: list[NextHop], callback: Callback) -> None:
+    def _resolve_first_existing(self, hops: list[NextHop], callback: Callback) -> None:
         """Resolve the first of several candidate host names that exists in DNS.
 
         The candidates in `hops` are tried in order, and `callback` gets the result.
         """
 
-        def found(located: NextHopResult) -> None:
-            if located.failure_reason == NO_SUCH_HOST:
-                self._find_first(hops[1:], callback)
+        def found(result: NextHopResult) -> None:
+            if result.failure_reason == NO_SUCH_HOST:
+                self._resolve_first_existing(hops[1:], callback)
             else:
-                callback(located)
+                callback(result)
 
-        self._find(hops[0], found if len(hops) > 1 else callback)
+        self._start_lookup(hops[0], found if len(hops) > 1 else callback)
 
-    def _find(self, hop: NextHop, callback: Callback) -> None:
-        running = self.running.get(hop)
-        if running is not None:
-            running.callbacks.append(callback)
+    def _start_lookup(self, hop: NextHop, callback: Callback) -> None:
+        lookup = self.active_lookups.get(hop)
+        if lookup is not None:
+            lookup.callbacks.append(callback)
             return
         if self._closed:
-            self.refused += 1
+            self.rejected_lookup_count += 1
             callback(NextHopResult((), DNS_QUEUE_FULL))
             return
-        search = locate_sip_server(hop, self._uniform, self._families, self._transports)
-        running = _ActiveLookup(hop, search, self._clock() + self._deadline)
-        running.callbacks.append(callback)
-        self.running[hop] = running
-        self._step(running, None, may_ask=len(self.waiting) < self._limit)
-        self._deliver()
+        search = locate_sip_server(hop, self._random_fraction, self._families, self._transports)
+        lookup = _ActiveLookup(hop, search, self._clock() + self._lookup_timeout_s)
+        lookup.callbacks.append(callback)
+        self.active_lookups[hop] = lookup
+        self._advance_lookup(
+            lookup, None, may_query=len(self.lookups_by_query) < self._max_outstanding_queries
+        )
+        self._deliver_results()
 
     def process_ready_socket(self, fd: int, readable: bool, writable: bool) -> None:
         """Process a ready c-ares socket and deliver any completed lookups."""
         if self._channel is not None and fd in self._fds:
             self._channel.process_fd(fd if readable else NO_SOCKET, fd if writable else NO_SOCKET)
-            self._deliver()
+            self._deliver_results()
 
     def process_timeouts(self) -> None:
         """Run c-ares's retries and timeouts, and fail lookups that are past their deadline."""
         if self._channel is not None:
             self._channel.process_fd(NO_SOCKET, NO_SOCKET)
-            self._deliver()
+            self._deliver_results()
         now = self._clock()
-        late = [running for running in self.running.values() if running.deadline <= now]
-        for running in late:
-            running.search.close()
-            self._finish(running, NextHopResult((), DNS_TIMEOUT))
+        late = [lookup for lookup in self.active_lookups.values() if lookup.deadline <= now]
+        for lookup in late:
+            lookup.search.close()
+            self._finish_lookup(lookup, NextHopResult((), DNS_TIMEOUT))
 
     def close(self) -> None:
         """Fail all running lookups and close the sockets.
@@ -242,59 +246,59 @@ class DnsResolver:
         which would otherwise report the remaining sockets to a freed callback.
         """
         self._closed = True
-        for running in list(self.running.values()):
-            running.search.close()
-            self._finish(running, NextHopResult((), RESOLVER_CLOSED))
-        self.waiting.clear()
-        self._asked_at.clear()
+        for lookup in list(self.active_lookups.values()):
+            lookup.search.close()
+            self._finish_lookup(lookup, NextHopResult((), RESOLVER_CLOSED))
+        self.lookups_by_query.clear()
+        self._query_sent_at.clear()
         self._close_channel()
 
-    def _step(
-        self, running: _ActiveLookup, answers: tuple[DnsAnswer, ...] | None, may_ask: bool = True
+    def _advance_lookup(
+        self, lookup: _ActiveLookup, answers: tuple[DnsAnswer, ...] | None, may_query: bool = True
     ) -> None:
         """Advance a lookup until it needs a DNS response or finishes, using the cache if
         possible.
         """
         while True:
             try:
-                queries = next(running.search) if answers is None else running.search.send(answers)
+                queries = next(lookup.search) if answers is None else lookup.search.send(answers)
             except StopIteration as end:
-                self._finish(running, end.value)
+                self._finish_lookup(lookup, end.value)
                 return
-            if not may_ask and any(self._cache.get(q, self._clock()) is None for q in queries):
-                self.refused += 1
-                self._finish(running, NextHopResult((), DNS_QUEUE_FULL))
+            if not may_query and any(self._cache.get(q, self._clock()) is None for q in queries):
+                self.rejected_lookup_count += 1
+                self._finish_lookup(lookup, NextHopResult((), DNS_QUEUE_FULL))
                 return
-            self._start_queries(running, queries)
-            if running.missing:
+            self._start_queries(lookup, queries)
+            if lookup.pending_answer_count:
                 return
-            answers = tuple(running.answers)
+            answers = tuple(lookup.answers)
 
-    def _start_queries(self, running: _ActiveLookup, queries: tuple[DnsQuery, ...]) -> None:
-        running.answers = [DnsAnswer(failed=True)] * len(queries)
-        running.missing = 0
+    def _start_queries(self, lookup: _ActiveLookup, queries: tuple[DnsQuery, ...]) -> None:
+        lookup.answers = [DnsAnswer(failed=True)] * len(queries)
+        lookup.pending_answer_count = 0
         now = self._clock()
         for index, query in enumerate(queries):
             known = self._cache.get(query, now)
             if known is not None:
-                running.answers[index] = known
+                lookup.answers[index] = known
                 continue
-            running.missing += 1
-            waiting = self.waiting.get(query)
+            lookup.pending_answer_count += 1
+            waiting = self.lookups_by_query.get(query)
             if waiting is not None:
-                waiting.append((running, index))
+                waiting.append((lookup, index))
                 continue
-            self.waiting[query] = [(running, index)]
-            self._send(query)
+            self.lookups_by_query[query] = [(lookup, index)]
+            self._send_query(query)
 
-    def _send(self, query: DnsQuery) -> None:
+    def _send_query(self, query: DnsQuery) -> None:
         self.queries += 1
-        now = self._asked_at[query] = self._clock()
-        has_others = not self._servers and self._servers_file.has_changed(now)
+        now = self._query_sent_at[query] = self._clock()
+        has_others = not self._servers and self._nameservers_file.has_changed(now)
         # c-ares caches negative results for a fixed hour, so reopen the channel to clear them.
-        if has_others or now - self._opened_at >= self._cache.negative_ttl:
+        if has_others or now - self._channel_opened_at >= self._cache.negative_ttl:
             self._close_channel()
-            for each in self.waiting:  # includes this query
+            for each in self.lookups_by_query:  # includes this query
                 self._submit_query(each)
         else:
             self._submit_query(query)
@@ -302,28 +306,30 @@ class DnsResolver:
     def _submit_query(self, query: DnsQuery) -> None:
         def arrived(result: Any, error: int | None) -> None:
             # Called from inside c-ares, which is not reentrant, so only queue the result.
-            self._arrived.append((query, result, error))
+            self._undelivered_results.append((query, result, error))
 
         if self._channel is None:
-            self._channel = self._open()
-            self._opened_at = self._clock()
-        self._channel.query(query.name.decode("ascii"), _TYPES[query.record_type], arrived)
+            self._channel = self._open_channel()
+            self._channel_opened_at = self._clock()
+        self._channel.query(
+            query.name.decode("ascii"), _CARES_QUERY_TYPES[query.record_type], arrived
+        )
 
     def _close_channel(self) -> None:
         """Close the c-ares channel and its sockets, leaving open queries without a result."""
         channel, self._channel = self._channel, None
         if channel is None:
             return
-        heard = list(self._arrived)
+        heard = list(self._undelivered_results)
         channel.cancel()
-        self._arrived = deque(heard)  # drop the results of the cancelled queries
+        self._undelivered_results = deque(heard)  # drop the results of the cancelled queries
         for fd in list(self._fds):
             self._socket_changed(fd, False, False)
         channel.close()
 
-    def _open(self) -> Any:
+    def _open_channel(self) -> Any:
         return pycares.Channel(
-            timeout=self._timeout,
+            timeout=self._query_timeout_s,
             tries=self._tries,
             servers=self._servers or None,
             sock_state_cb=self._socket_changed,
@@ -340,27 +346,27 @@ class DnsResolver:
         if self._on_socket is not None:
             self._on_socket(fd, bool(readable), bool(writable))
 
-    def _deliver(self) -> None:
+    def _deliver_results(self) -> None:
         """Pass the results reported by c-ares to the lookups that are waiting for them."""
-        while self._arrived:
-            query, result, error = self._arrived.popleft()
+        while self._undelivered_results:
+            query, result, error = self._undelivered_results.popleft()
             answer = make_dns_answer(query.record_type, result, error)
             now = self._clock()
-            self.slow += now - self._asked_at.pop(query, now) > SLOW_S
+            self.slow_query_count += now - self._query_sent_at.pop(query, now) > SLOW_QUERY_S
             self.failures += answer.failed
             self._cache.put(query, answer, now)
-            for running, index in self.waiting.pop(query, ()):
-                if self.running.get(running.hop) is not running:
+            for lookup, index in self.lookups_by_query.pop(query, ()):
+                if self.active_lookups.get(lookup.hop) is not lookup:
                     continue  # this lookup has timed out
-                running.answers[index] = answer
-                running.missing -= 1
-                if running.missing == 0:
-                    self._step(running, tuple(running.answers))
+                lookup.answers[index] = answer
+                lookup.pending_answer_count -= 1
+                if lookup.pending_answer_count == 0:
+                    self._advance_lookup(lookup, tuple(lookup.answers))
 
-    def _finish(self, running: _ActiveLookup, located: NextHopResult) -> None:
-        del self.running[running.hop]
-        for callback in running.callbacks:
-            callback(located)
+    def _finish_lookup(self, lookup: _ActiveLookup, result: NextHopResult) -> None:
+        del self.active_lookups[lookup.hop]
+        for callback in lookup.callbacks:
+            callback(result)
 
 
 class DnsSearchList(NamedTuple):
@@ -395,34 +401,35 @@ def read_search_list(path: str) -> DnsSearchList:
 def make_dns_answer(kind: str, result: Any, error: int | None) -> DnsAnswer:
     """Convert a c-ares result or error into a `DnsAnswer`."""
     if error is not None or not result:
-        return DnsAnswer(failed=error is not None and error not in _NO_RECORDS)
-    ttl = min(record.ttl if record.ttl >= 0 else UNKNOWN_TTL for record in result)
+        return DnsAnswer(failed=error is not None and error not in _NO_RECORDS_ERRORS)
+    ttl = min(record.ttl if record.ttl >= 0 else DEFAULT_TTL_S for record in result)
     if kind == "SRV":
         return DnsAnswer(
-            tuple(Srv(r.priority, r.weight, r.port, _name(r.host)) for r in result), ttl
+            tuple(Srv(r.priority, r.weight, r.port, _normalize_dns_name(r.host)) for r in result),
+            ttl,
         )
     if kind == "NAPTR":
-        return DnsAnswer(tuple(_naptr(record) for record in result), ttl)
-    return DnsAnswer(tuple(_bytes(record.host) for record in result), ttl)
+        return DnsAnswer(tuple(_convert_naptr_record(record) for record in result), ttl)
+    return DnsAnswer(tuple(_to_bytes(record.host) for record in result), ttl)
 
 
-def _naptr(record: Any) -> Naptr:
+def _convert_naptr_record(record: Any) -> Naptr:
     return Naptr(
         record.order,
         record.preference,
-        _bytes(record.flags).upper(),
-        _bytes(record.service).upper(),
-        _bytes(record.regex),
-        _name(record.replacement),
+        _to_bytes(record.flags).upper(),
+        _to_bytes(record.service).upper(),
+        _to_bytes(record.regex),
+        _normalize_dns_name(record.replacement),
     )
 
 
-def _bytes(text: str | bytes) -> bytes:
+def _to_bytes(text: str | bytes) -> bytes:
     return text if isinstance(text, bytes) else text.encode()
 
 
-def _name(text: str | bytes) -> bytes:
-    return _bytes(text).lower().removesuffix(b".")
+def _normalize_dns_name(text: str | bytes) -> bytes:
+    return _to_bytes(text).lower().removesuffix(b".")
 
 
 def parse_nameservers(nameservers: Iterable[str]) -> tuple[list[str], int]:
@@ -432,19 +439,19 @@ def parse_nameservers(nameservers: Iterable[str]) -> tuple[list[str], int]:
     """
     servers: list[str] = []
     ports: set[int] = set()
-    mistakes: list[str] = []
+    errors: list[str] = []
     for text in nameservers:
         host, port = _split_port(text)
         address = literal_address(host.encode("ascii", "replace"), port) if port else None
         if address is None:
-            mistakes.append(f"{text!r} is not the address of a name server")
+            errors.append(f"{text!r} is not the address of a name server")
         else:
             servers.append(address.host.decode())
             ports.add(port)
     if len(ports) > 1:
-        mistakes.append("name servers must all listen on the same port")
-    if mistakes:
-        raise ConfigError(mistakes)
+        errors.append("name servers must all listen on the same port")
+    if errors:
+        raise ConfigError(errors)
     return servers, ports.pop() if ports else DNS_PORT
 
 

@@ -79,9 +79,9 @@ class WorkerConfigRevision:
         toolbox.custom_counters = PolicyCounters(child.tables.figures, config.metrics.counters)
         toolbox.tables = build_script_tables(config, child.tables.scripts, worker)
         loop.set_flood_guard(self.guard)
-        siblings = setup_anycast_router(child, worker, loop.sockets[0].siblings)
+        siblings = setup_anycast_router(child, worker, loop.sockets[0].anycast_router)
         for sock in loop.sockets:
-            sock.siblings = siblings
+            sock.anycast_router = siblings
         if worker.dialogs is not None:
             worker.dialogs.store.rules = dialog_rules_from_config(child)
         apply_auth_settings(child, worker)

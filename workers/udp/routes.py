@@ -29,9 +29,9 @@ NLM_F_REQUEST: Final = 0x1
 RTA_DST: Final = 1
 RTA_OIF: Final = 4
 RTA_PREFSRC: Final = 7
-_HEADER: Final = struct.Struct("=IHHII")
+_NETLINK_HEADER: Final = struct.Struct("=IHHII")
 _RTMSG: Final = struct.Struct("=BBBBBBBBI")
-BUFFER: Final = 4_096
+NETLINK_BUFFER_BYTES: Final = 4_096
 
 ROUTE_CACHE_S: Final = 10.0  # cache lifetime; routes rarely change, and changes are not monitored
 MAX_CACHED_ROUTES: Final = 10_000
@@ -57,70 +57,82 @@ class ListenerSelector:
     def __init__(
         self,
         listeners: Mapping[int, Address],
-        way_to: Callable[[bytes], KernelRoute],
+        query_route: Callable[[bytes], KernelRoute],
         own_addresses: Callable[[], LocalAddressTable],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._hosts = {number: _ip(one.host) for number, one in listeners.items()}
-        self._way_to = way_to
-        self._own_addresses = own_addresses
+        self._listener_hosts = {
+            number: _parse_ip_address(one.host) for number, one in listeners.items()
+        }
+        self._query_route = query_route
+        self._read_local_addresses = own_addresses
         self._clock = clock
-        self._own = LocalAddressTable()
-        self._known: dict[bytes, int] = {}
-        self._until = 0.0
+        self._local_addresses = LocalAddressTable()
+        self._listener_mask_cache: dict[bytes, int] = {}
+        self._cache_expires_at = 0.0
 
     def __call__(self, address: Address) -> int:
         """Return the bitmask of the listeners that can reach `address`, with caching."""
         now = self._clock()
-        if now >= self._until or len(self._known) >= MAX_CACHED_ROUTES:
-            self._own = self._own_addresses()
-            self._known.clear()
-            self._until = now + ROUTE_CACHE_S
-        found = self._known.get(address.host)
+        if now >= self._cache_expires_at or len(self._listener_mask_cache) >= MAX_CACHED_ROUTES:
+            self._local_addresses = self._read_local_addresses()
+            self._listener_mask_cache.clear()
+            self._cache_expires_at = now + ROUTE_CACHE_S
+        found = self._listener_mask_cache.get(address.host)
         if found is None:
-            found = self._known[address.host] = self._listeners_on_route(self._way_to(address.host))
+            found = self._listener_mask_cache[address.host] = self._listeners_on_route(
+                self._query_route(address.host)
+            )
         return found
 
-    def _listeners_on_route(self, way: KernelRoute) -> int:
-        own = self._own
+    def _listeners_on_route(self, route: KernelRoute) -> int:
+        local_addresses = self._local_addresses
         here = [
             number
-            for number, host in self._hosts.items()
-            if way.interface_index and own.interface_index_of_address(host) == way.interface_index
+            for number, host in self._listener_hosts.items()
+            if route.interface_index
+            and local_addresses.interface_index_of_address(host) == route.interface_index
         ]
         near = [
             n
             for n in here
-            if way.source_address
-            and not _in_different_networks(own, self._hosts[n], way.source_address)
+            if route.source_address
+            and not _in_different_networks(
+                local_addresses, self._listener_hosts[n], route.source_address
+            )
         ]
         return sum(1 << number for number in near or here)
 
 
-def _in_different_networks(own: LocalAddressTable, one: IpAddress, other: IpAddress) -> bool:
+def _in_different_networks(
+    local_addresses: LocalAddressTable, first_ip: IpAddress, second_ip: IpAddress
+) -> bool:
     """Return True if two of this machine's IP addresses belong to different subnets.
 
     Return False if either is configured as a single host (/32 or /128), because its subnet is then
     unknown.
     """
-    first, second = own.network_of_address(one), own.network_of_address(other)
+    first, second = (
+        local_addresses.network_of_address(first_ip),
+        local_addresses.network_of_address(second_ip),
+    )
     if first is None or second is None or 1 in (first.num_addresses, second.num_addresses):
         return False
-    return other not in first and one not in second
+    return second_ip not in first and first_ip not in second
 
 
 def query_kernel_route(host: bytes) -> KernelRoute:
     """Query the kernel's route to a host; return an empty `KernelRoute` on failure."""
-    ip = _ip(host)
+    ip = _parse_ip_address(host)
     family = socket.AF_INET if ip.version == 4 else socket.AF_INET6
     body = _RTMSG.pack(family, ip.max_prefixlen, 0, 0, 0, 0, 0, 0, 0)
     body += struct.pack("=HH", 4 + len(ip.packed), RTA_DST) + ip.packed
-    head = _HEADER.pack(_HEADER.size + len(body), RTM_GETROUTE, NLM_F_REQUEST, 0, 0)
+    head = _NETLINK_HEADER.pack(_NETLINK_HEADER.size + len(body), RTM_GETROUTE, NLM_F_REQUEST, 0, 0)
     kind = socket.SOCK_RAW | socket.SOCK_NONBLOCK | socket.SOCK_CLOEXEC
     try:
         with socket.socket(socket.AF_NETLINK, kind, NETLINK_ROUTE) as kernel:
             kernel.send(head + body)  # the response is ready when send() returns
-            return parse_netlink_route(kernel.recv(BUFFER))
+            return parse_netlink_route(kernel.recv(NETLINK_BUFFER_BYTES))
     except OSError:
         return KernelRoute()
 
@@ -136,14 +148,14 @@ def read_local_addresses() -> LocalAddressTable:
     return watch.table
 
 
-def parse_netlink_route(answer: bytes) -> KernelRoute:
+def parse_netlink_route(response: bytes) -> KernelRoute:
     """Parse a netlink route response; return an empty `KernelRoute` for an error."""
-    if len(answer) < _HEADER.size + _RTMSG.size:
+    if len(response) < _NETLINK_HEADER.size + _RTMSG.size:
         return KernelRoute()
-    length, kind, _, _, _ = _HEADER.unpack_from(answer)
+    length, kind, _, _, _ = _NETLINK_HEADER.unpack_from(response)
     if kind != RTM_NEWROUTE:
         return KernelRoute()
-    found = dict(parse_netlink_attributes(answer[_HEADER.size + _RTMSG.size : length]))
+    found = dict(parse_netlink_attributes(response[_NETLINK_HEADER.size + _RTMSG.size : length]))
     interface, source = found.get(RTA_OIF, b""), found.get(RTA_PREFSRC, b"")
     return KernelRoute(
         int(struct.unpack("=I", interface)[0]) if len(interface) == 4 else 0,
@@ -166,5 +178,5 @@ def create_listener_selector(
     return ListenerSelector(ours, query_kernel_route, read_local_addresses)
 
 
-def _ip(host: bytes) -> IpAddress:
+def _parse_ip_address(host: bytes) -> IpAddress:
     return ipaddress.ip_address(host.decode())

@@ -22,40 +22,44 @@ if TYPE_CHECKING:
     from workers.udp.datagrams import DatagramSocket
 
 ACCEPT_PACKET: Final = 0xFFFFFFFF
-PAYLOAD: Final = 8  # offset after the UDP header
-WORDS: Final = tuple(map(bpf.bpf_word, (b"REGI", b"STER")))
-INTERVAL_S: Final = 0.1
+UDP_PAYLOAD_OFFSET: Final = 8  # offset after the UDP header
+REGISTER_METHOD_WORDS: Final = tuple(map(bpf.bpf_word, (b"REGI", b"STER")))
+FILTER_UPDATE_INTERVAL_S: Final = 0.1
 MIN_FILTER_THRESHOLD: Final = 1_024  # out of 65,536; below this the filter costs more than it saves
 
 
-def build_shedding_filter(salt: int, below: int) -> list[bpf.Instruction]:
+def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instruction]:
     """Build a BPF socket filter that makes the kernel drop a share of REGISTERs during overload.
 
-    It hashes the start of each REGISTER and drops it if the hash is less than `below`. Other
-    datagrams, and those too short to hash, are accepted.
+    It hashes the start of each REGISTER and drops it if the hash is less than `drop_threshold`.
+    Other datagrams, and those too short to hash, are accepted.
     """
     accept = (bpf.RETURN, 0, 0, ACCEPT_PACKET)
     code: list[bpf.Instruction] = [
         (bpf.LOAD_LENGTH, 0, 0, 0),
-        (bpf.JUMP_IF_AT_LEAST, 1, 0, PAYLOAD + HASHED_BYTES),
+        (bpf.JUMP_IF_AT_LEAST, 1, 0, UDP_PAYLOAD_OFFSET + HASHED_BYTES),
         accept,
     ]
-    for place, part in enumerate(WORDS):
-        code += [(bpf.LOAD, 0, 0, PAYLOAD + 4 * place), (bpf.JUMP_IF_EQUAL, 1, 0, part), accept]
+    for place, part in enumerate(REGISTER_METHOD_WORDS):
+        code += [
+            (bpf.LOAD, 0, 0, UDP_PAYLOAD_OFFSET + 4 * place),
+            (bpf.JUMP_IF_EQUAL, 1, 0, part),
+            accept,
+        ]
     code.append((bpf.SET_INDEX, 0, 0, salt))
-    for at in range(PAYLOAD, PAYLOAD + HASHED_BYTES, 4):
+    for at in range(UDP_PAYLOAD_OFFSET, UDP_PAYLOAD_OFFSET + HASHED_BYTES, 4):
         code += [
             (bpf.LOAD, 0, 0, at),
             (bpf.XOR_INDEX, 0, 0, 0),
             (bpf.MULTIPLY, 0, 0, HASH_MULTIPLIER),
-            (bpf.TO_INDEX, 0, 0, 0),
+            (bpf.COPY_TO_INDEX, 0, 0, 0),
             (bpf.SHIFT_RIGHT, 0, 0, 15),
             (bpf.XOR_INDEX, 0, 0, 0),
-            (bpf.TO_INDEX, 0, 0, 0),
+            (bpf.COPY_TO_INDEX, 0, 0, 0),
         ]
     code += [
         (bpf.SHIFT_RIGHT, 0, 0, 16),
-        (bpf.JUMP_IF_AT_LEAST, 0, 1, below),
+        (bpf.JUMP_IF_AT_LEAST, 0, 1, drop_threshold),
         accept,
         (bpf.RETURN, 0, 0, 0),
     ]
@@ -98,52 +102,52 @@ class LoadSheddingSocketFilter:
         self._shedder = shedder
         self._counters = counters
         self._log = log
-        self._reading = reading
-        self._looked_at = 0.0
-        self._below = 0  # threshold of the attached filters
-        self._drops = 0
-        self._calmed: Sequence[DatagramSocket] = ()  # sockets known to have no filter
+        self._get_read_sockets = reading
+        self._updated_at = 0.0
+        self._drop_threshold = 0  # threshold of the attached filters
+        self._last_drop_count = 0
+        self._unfiltered_sockets: Sequence[DatagramSocket] = ()  # sockets known to have no filter
         self.remove_filters()
 
     def update_filters(self, now: float) -> None:
         """Update the filters to the current shedding rate and count what they dropped."""
-        if now < self._looked_at + INTERVAL_S:
+        if now < self._updated_at + FILTER_UPDATE_INTERVAL_S:
             return
-        self._looked_at = now
-        self._count()
+        self._updated_at = now
+        self._count_filtered_drops()
         shedder = self._shedder
-        below = int(shedder.shedding_threshold(REFRESH) * shedder.silent_drop_fraction)
-        if below < MIN_FILTER_THRESHOLD:
-            if self._below or self._reading() is not self._calmed:
+        drop_threshold = int(shedder.shedding_threshold(REFRESH) * shedder.silent_drop_fraction)
+        if drop_threshold < MIN_FILTER_THRESHOLD:
+            if self._drop_threshold or self._get_read_sockets() is not self._unfiltered_sockets:
                 self.remove_filters()
-        elif abs(below - self._below) >= MIN_FILTER_THRESHOLD:
-            self._attach_filters(below)
+        elif abs(drop_threshold - self._drop_threshold) >= MIN_FILTER_THRESHOLD:
+            self._attach_filters(drop_threshold)
 
     def remove_filters(self) -> None:
         """Remove all filters, including any left by a previous reader of these sockets."""
-        self._count()
-        self._below = 0
-        self._calmed = self._reading()
-        for each in self._calmed:
+        self._count_filtered_drops()
+        self._drop_threshold = 0
+        self._unfiltered_sockets = self._get_read_sockets()
+        for each in self._unfiltered_sockets:
             detach_socket_filter(each.fd)
 
-    def _attach_filters(self, below: int) -> None:
-        if not self._below:
-            self._drops = self._dropped()
-        self._below = below
-        code = build_shedding_filter(self._shedder.salt, below)
+    def _attach_filters(self, drop_threshold: int) -> None:
+        if not self._drop_threshold:
+            self._last_drop_count = self._kernel_drop_total()
+        self._drop_threshold = drop_threshold
+        code = build_shedding_filter(self._shedder.salt, drop_threshold)
         try:
-            for each in self._reading():
+            for each in self._get_read_sockets():
                 attach_socket_filter(each.fd, code)
         except OSError as error:  # the worker then drops them itself, as time allows
             self._log.warning("cannot attach overload filter", reason=error)
 
-    def _count(self) -> None:
-        if self._below:
-            before, self._drops = self._drops, self._dropped()
-            unread = max(self._drops - before, 0)  # the worker may now read fewer sockets
+    def _count_filtered_drops(self) -> None:
+        if self._drop_threshold:
+            before, self._last_drop_count = self._last_drop_count, self._kernel_drop_total()
+            unread = max(self._last_drop_count - before, 0)  # the worker may now read fewer sockets
             self._shedder.count_kernel_drops(unread)
             self._counters.add(SHED_UNREAD, unread)
 
-    def _dropped(self) -> int:
-        return sum(each.kernel_drop_count() for each in self._reading())
+    def _kernel_drop_total(self) -> int:
+        return sum(each.kernel_drop_count() for each in self._get_read_sockets())

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from workers.tables.streams import StreamTables
 
 FULL = rings.FULL
-WAKE = rings.WAKE
+WAKE = rings.QUEUED_NEEDS_WAKEUP
 OPEN = states.OPEN
 TRANSPORT_ERROR = int(Stimulus.TRANSPORT_ERROR)
 
@@ -94,7 +94,7 @@ class StreamSender:
         elif outcome == WAKE:
             self.processes_to_wake[place] = inbox
 
-    def _fallback_destination(self, data: bytes, closed: Address) -> Address | None:
+    def _fallback_destination(self, data: bytes, closed_address: Address) -> Address | None:
         """Return where to send a SIP message whose connection has closed, or None to fail it.
 
         A response may still use a half-closed connection, or a new one to its Via address. A
@@ -102,9 +102,9 @@ class StreamSender:
         """
         if not is_response(data):
             return None
-        if self.flows.accepts_responses(closed.flow):
-            return closed
-        return reconnect_address(data, closed)
+        if self.flows.accepts_responses(closed_address.flow):
+            return closed_address
+        return reconnect_address(data, closed_address)
 
     def _process_for_address(self, address: Address) -> int:
         """Return the index of the streams process that connects to `address`, or -1 if none is up.

@@ -20,15 +20,18 @@ if TYPE_CHECKING:
 
 # A column of TransactionLayer.tallies and the counter it goes into.
 TRANSACTION_COUNTERS: Final = (
-    *((TransactionStat.ENDED + digit, ids.TM_CLASS_TRANSACTIONS + digit) for digit in range(2, 7)),
+    *(
+        (TransactionStat.COMPLETED_BY_CLASS + digit, ids.TM_CLASS_TRANSACTIONS + digit)
+        for digit in range(2, 7)
+    ),
     (TransactionStat.RESENT_T1, ids.TM_RETRANSMISSION_REQ_T1_1),
     (TransactionStat.RESENT_T1 + 1, ids.TM_RETRANSMISSION_REQ_T1_2),
     (TransactionStat.RESENT_T1 + 2, ids.TM_RETRANSMISSION_REQ_T1_3),
     (TransactionStat.RESENT_T2, ids.TM_RETRANSMISSION_REQ_T2),
-    (TransactionStat.REPEATED, ids.TM_RETRANSMISSION_RPL_T2),
+    (TransactionStat.RESPONSE_RESENT, ids.TM_RETRANSMISSION_RPL_T2),
     (TransactionStat.UNANSWERED, ids.TM_TIMEOUT_FINALRESPONSE),
 )
-OTHER_COUNTERS: Final = (
+DNS_AND_LOCATION_COUNTERS: Final = (
     ids.DNS_QUERIES,
     ids.DNS_SLOW_QUERIES,
     ids.DNS_FAILURES,
@@ -37,8 +40,11 @@ OTHER_COUNTERS: Final = (
     ids.CORRUPT_RECORDS,
     ids.COMMIT_CONFLICTS,
 )
-COUNTERS: Final = (*(counter for _, counter in TRANSACTION_COUNTERS), *OTHER_COUNTERS)
-WRAP: Final = 1 << 32  # the kernel's per-socket drop counter wraps here
+PUBLISHED_COUNTERS: Final = (
+    *(counter for _, counter in TRANSACTION_COUNTERS),
+    *DNS_AND_LOCATION_COUNTERS,
+)
+DROP_COUNTER_MODULUS: Final = 1 << 32  # the kernel's per-socket drop counter wraps here
 
 
 class WorkerCounterPublisher:
@@ -49,16 +55,16 @@ class WorkerCounterPublisher:
         counters: Counters,
         transactions: TransactionLayer,
         resolver: DnsResolver,
-        faults: LocationErrorCounts,
+        location_errors: LocationErrorCounts,
         sockets: Sequence[DatagramSocket],
     ) -> None:
         self._counters = counters
         self._transactions = transactions
         self._resolver = resolver
-        self._faults = faults
+        self._location_errors = location_errors
         self._sockets = sockets
-        self._taken = [0] * len(COUNTERS)
-        self._drops_before: int | None = None  # None while this worker does not own the sockets
+        self._published_counts = [0] * len(PUBLISHED_COUNTERS)
+        self._drop_baseline: int | None = None  # None while this worker does not own the sockets
 
     def publish_counts(self) -> None:
         """Copy this worker's transaction, DNS, location and socket statistics to shared memory.
@@ -67,49 +73,60 @@ class WorkerCounterPublisher:
         are set to their current values.
         """
         counters, transactions = self._counters, self._transactions
-        counted = self._counted()
-        for counter, now, before in zip(COUNTERS, counted, self._taken, strict=True):
+        counted = self._current_counts()
+        for counter, now, before in zip(
+            PUBLISHED_COUNTERS, counted, self._published_counts, strict=True
+        ):
             if now != before:
                 counters.add(counter, now - before)
-        self._taken = counted
+        self._published_counts = counted
         counters.set(
             ids.TM_INUSE_TRANSACTIONS, len(transactions.servers) + len(transactions.clients)
         )
-        if self._drops_before is not None:
+        if self._drop_baseline is not None:
             unread = counters.get(ids.SHED_UNREAD)  # dropped on purpose by the overload filter
-            more = self._drops() - self._drops_before - unread - counters.get(ids.RECEIVE_DROPS)
-            counters.add(ids.RECEIVE_DROPS, (more + WRAP // 2) % WRAP - WRAP // 2)
+            more = (
+                self._kernel_drop_total()
+                - self._drop_baseline
+                - unread
+                - counters.get(ids.RECEIVE_DROPS)
+            )
+            counters.add(
+                ids.RECEIVE_DROPS,
+                (more + DROP_COUNTER_MODULUS // 2) % DROP_COUNTER_MODULUS
+                - DROP_COUNTER_MODULUS // 2,
+            )
 
-    def start_counting_drops(self, drops_before: int | None) -> int:
+    def start_counting_drops(self, drop_baseline: int | None) -> int:
         """Start counting the datagrams that the kernel drops on this worker's sockets.
 
         The kernel's counters are per socket, and sockets outlive workers, so drops are counted from
-        a baseline, which is returned. `drops_before` is the baseline of the previous worker at this
-        index, or None if there was none.
+        a baseline, which is returned. `drop_baseline` is the baseline of the previous worker at
+        this index, or None if there was none.
         """
-        if drops_before is None:
+        if drop_baseline is None:
             counted = self._counters.get(ids.RECEIVE_DROPS) + self._counters.get(ids.SHED_UNREAD)
-            drops_before = self._drops() - counted
-        self._drops_before = drops_before
-        return drops_before
+            drop_baseline = self._kernel_drop_total() - counted
+        self._drop_baseline = drop_baseline
+        return drop_baseline
 
     def stop_counting_drops(self) -> None:
         """Stop counting the sockets' drops, because another worker reads them now."""
         self.publish_counts()
-        self._drops_before = None
+        self._drop_baseline = None
 
-    def _drops(self) -> int:
+    def _kernel_drop_total(self) -> int:
         return sum(each.kernel_drop_count() for each in self._sockets)
 
-    def _counted(self) -> list[int]:
-        tallies, faults = self._transactions.get_stats(), self._faults
+    def _current_counts(self) -> list[int]:
+        tallies, location_errors = self._transactions.get_stats(), self._location_errors
         return [
             *(tallies[column] for column, _ in TRANSACTION_COUNTERS),
             self._resolver.queries,
-            self._resolver.slow,
+            self._resolver.slow_query_count,
             self._resolver.failures,
-            faults.full,
-            faults.lock_timeouts,
-            faults.corrupt,
-            faults.conflicts,
+            location_errors.full,
+            location_errors.lock_timeouts,
+            location_errors.corrupt,
+            location_errors.conflicts,
         ]

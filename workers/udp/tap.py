@@ -17,26 +17,29 @@ from proxy.transaction.layer import Transaction
 FULL = rings.FULL
 OUTGOING_FLAG = traces.OUTGOING_FLAG
 TRACE_DROPS = ids.TRACE_DROPS
-FIRST_LETTER = ord("A")  # below it: keep-alives, STUN
-STEP_NS = 1_000
+MIN_SIP_FIRST_BYTE = ord("A")  # below it: keep-alives, STUN
+TIMESTAMP_STEP_NS = 1_000
 SECOND_NS = 1_000_000_000
 
 
 class TraceTap:
     """Copies a worker's SIP messages that match an active trace to the tracer process.
 
-    The copies go through a ring buffer in shared memory. `own` holds the sockaddrs of the local
-    listeners.
+    The copies go through a ring buffer in shared memory.
     """
 
     def __init__(
-        self, ring: Inbox, selection: TraceSelector, own: tuple[bytes, ...], counters: Counters
+        self,
+        ring: Inbox,
+        selection: TraceSelector,
+        listener_sockaddrs: tuple[bytes, ...],
+        counters: Counters,
     ) -> None:
         self.ring = ring
         self.selection = selection
-        self.own = own
+        self.listener_sockaddrs = listener_sockaddrs
         self.counters = counters
-        self.last_ns = 0  # timestamp of the last copy
+        self.last_timestamp_ns = 0  # timestamp of the last copy
 
     def trace_received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Copy the matching messages of a received batch to the tracer.
@@ -45,13 +48,13 @@ class TraceTap:
         """
         dropped = 0
         for listener, sockaddr, received_ns, data in batch:
-            if listener == INTERNAL_LISTENER or len(data) == 0 or data[0] < FIRST_LETTER:
+            if listener == INTERNAL_LISTENER or len(data) == 0 or data[0] < MIN_SIP_FIRST_BYTE:
                 continue
-            wanted = self.selection.matching_trace_mask(data, sockaddr)
-            if wanted == 0 or received_ns == 0:
+            trace_mask = self.selection.matching_trace_mask(data, sockaddr)
+            if trace_mask == 0 or received_ns == 0:
                 continue
             if dropped or not self.queue_copy_for_tracer(
-                wanted, listener, sockaddr, received_ns, data
+                trace_mask, listener, sockaddr, received_ns, data
             ):
                 dropped += 1
         self.counters.add(TRACE_DROPS, dropped)
@@ -61,19 +64,19 @@ class TraceTap:
         dropped = 0
         now_ns = time.time_ns()
         for data, address, listener, _ in outbox:
-            if data[0] < FIRST_LETTER:
+            if data[0] < MIN_SIP_FIRST_BYTE:
                 continue
-            wanted = self.selection.matching_trace_mask(data, address.sockaddr)
-            if wanted == 0:
+            trace_mask = self.selection.matching_trace_mask(data, address.sockaddr)
+            if trace_mask == 0:
                 continue
             if dropped or not self.queue_copy_for_tracer(
-                wanted | OUTGOING_FLAG, listener, address.sockaddr, now_ns, data
+                trace_mask | OUTGOING_FLAG, listener, address.sockaddr, now_ns, data
             ):
                 dropped += 1
         self.counters.add(TRACE_DROPS, dropped)
 
     def queue_copy_for_tracer(
-        self, wanted: int, listener: int, other: bytes, moment_ns: int, data: bytes
+        self, trace_mask: int, listener: int, remote_sockaddr: bytes, timestamp_ns: int, data: bytes
     ) -> bool:
         """Queue a copy of a SIP message for the tracer; return False if its queue is full.
 
@@ -81,7 +84,12 @@ class TraceTap:
         Without that, all messages of a batch would have the same time, and a response could appear
         to precede its request.
         """
-        if 0 <= self.last_ns - moment_ns < SECOND_NS:
-            moment_ns = self.last_ns + STEP_NS
-        self.last_ns = moment_ns
-        return self.ring.push(wanted, self.own[listener] + other, moment_ns, data) != FULL
+        if 0 <= self.last_timestamp_ns - timestamp_ns < SECOND_NS:
+            timestamp_ns = self.last_timestamp_ns + TIMESTAMP_STEP_NS
+        self.last_timestamp_ns = timestamp_ns
+        return (
+            self.ring.push(
+                trace_mask, self.listener_sockaddrs[listener] + remote_sockaddr, timestamp_ns, data
+            )
+            != FULL
+        )

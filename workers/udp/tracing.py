@@ -25,10 +25,10 @@ class TraceTapInstaller:
     def __init__(
         self, child: ChildProcessContext, worker: WorkerContext, traffic: TrafficStats
     ) -> None:
-        self.page, self.ring = child.tables.traces, child.tables.traced
+        self.active_traces, self.ring = child.tables.traces, child.tables.traced
         self.worker = worker
         self.traffic = traffic
-        self.seen: tuple[int, ServerIdentity | None] = (0, None)
+        self.applied_traces_version: tuple[int, ServerIdentity | None] = (0, None)
         worker.internal_messages[int(InternalMessage.TRACES)] = self._on_traces_changed
 
     def _on_traces_changed(self, data: bytes) -> None:
@@ -41,10 +41,10 @@ class TraceTapInstaller:
         The `TraceTap` is rebuilt only if the active traces or the listeners have changed.
         """
         identity = self.worker.identity
-        if self.seen == (self.page.change_serial, identity):
+        if self.applied_traces_version == (self.active_traces.change_serial, identity):
             return
-        self.seen = (self.page.change_serial, identity)
-        traces, before = decode_traces(self.page.read()), self.traffic.tap
+        self.applied_traces_version = (self.active_traces.change_serial, identity)
+        traces, before = decode_traces(self.active_traces.read()), self.traffic.tap
         if not traces:
             self.traffic.tap = None
             return

@@ -5,10 +5,12 @@ from workers.udp.tap cimport TraceTap
 ctypedef const unsigned char *Bytes
 
 cdef int INTERNAL_LISTENER
-cdef int RECEIVED_METHOD, SENT_METHOD, RECEIVED_CODE, SENT_CODE, QUEUE_TIME_COLUMN
+cdef int RECEIVED_METHOD, SENT_METHOD, RECEIVED_STATUS_COLUMN_BASE, SENT_STATUS_COLUMN_BASE
+cdef int QUEUE_TIME_COLUMN
 cdef int PROCESSING_TIME_COLUMN
-cdef int CLASS_COUNT, HISTOGRAM_COLUMNS, BUCKET_COUNT, OTHER, OTHER_CLASS, RESPONSE_CLASS, BYTES
-cdef int LONGEST
+cdef int CLASS_COUNT, HISTOGRAM_COLUMNS, BUCKET_COUNT, OTHER_METHOD_INDEX, OTHER_CLASS
+cdef int RESPONSE_CLASS, BYTE_VALUE_COUNT
+cdef int MAX_METHOD_BYTES
 cdef int FIRST_OF[256]
 cdef int FIRST[14]
 cdef int SECOND[14]
@@ -28,13 +30,13 @@ cpdef int histogram_bucket(long long time_us) except -1
 cdef class TrafficStats:
     cdef readonly Counters counters
     cdef public TraceTap tap
-    cdef int seen[5]
+    cdef int received_per_class[5]
     @cython.locals(listener=int, data=bytes, code=int, method=int)
     cpdef count_received(self, list batch)
     @cython.locals(pong="long long")
-    cpdef count_keepalive_responses(self, list pongs)
+    cpdef count_keepalive_responses(self, list responses)
     @cython.locals(data=bytes, code=int)
     cpdef count_sent(self, list outbox)
     @cython.locals(total=int, kind=int, count=int)
-    cpdef record_latency(self, long long waited_ns, long long taken_ns)
+    cpdef record_latency(self, long long waited_ns, long long processing_ns)
     cdef _observe(self, int histogram, int count, long long time_us)

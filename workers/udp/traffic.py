@@ -15,27 +15,31 @@ from proxy.sip.address import Address
 from proxy.transaction.layer import Transaction
 from workers.udp.tap import TraceTap
 
-RECEIVED_METHOD = measures.RECEIVED_METHOD
-SENT_METHOD = measures.SENT_METHOD
-RECEIVED_CODE = measures.RECEIVED_CODE - measures.FIRST_CODE
-SENT_CODE = measures.SENT_CODE - measures.FIRST_CODE
+RECEIVED_METHOD = measures.RECEIVED_BY_METHOD_COLUMN
+SENT_METHOD = measures.SENT_BY_METHOD_COLUMN
+RECEIVED_STATUS_COLUMN_BASE = measures.RECEIVED_BY_STATUS_COLUMN - measures.FIRST_STATUS_CODE
+SENT_STATUS_COLUMN_BASE = measures.SENT_BY_STATUS_COLUMN - measures.FIRST_STATUS_CODE
 QUEUE_TIME_COLUMN = measures.QUEUE_TIME_COLUMN
 PROCESSING_TIME_COLUMN = measures.PROCESSING_TIME_COLUMN
-CLASS_COUNT = measures.CLASS_COUNT
+CLASS_COUNT = measures.MESSAGE_CLASS_COUNT
 HISTOGRAM_COLUMNS = measures.HISTOGRAM_COLUMNS
 BUCKET_COUNT = measures.BUCKET_COUNT
-OTHER = measures.METHOD_COUNT - 1
+OTHER_METHOD_INDEX = measures.METHOD_COUNT - 1
 OTHER_CLASS = measures.MESSAGE_CLASSES.index("other request")
 RESPONSE_CLASS = measures.MESSAGE_CLASSES.index("response")
-LONGEST = 12  # longest method name in bytes, plus a margin
-BYTES = 256
+MAX_METHOD_BYTES = 12  # longest method name in bytes, plus a margin
+BYTE_VALUE_COUNT = 256
 if not cython.compiled:
-    FIRST_OF, LENGTH = [OTHER] * BYTES, [0] * OTHER
-    FIRST, SECOND, THIRD = [0] * OTHER, [0] * OTHER, [0] * OTHER
-    CLASS_OF, ENDS_US = [OTHER_CLASS] * (OTHER + 1), [0] * BUCKET_COUNT
-for byte in range(BYTES):
-    FIRST_OF[byte] = OTHER
-for place in range(OTHER - 1, -1, -1):
+    FIRST_OF, LENGTH = [OTHER_METHOD_INDEX] * BYTE_VALUE_COUNT, [0] * OTHER_METHOD_INDEX
+    FIRST, SECOND, THIRD = (
+        [0] * OTHER_METHOD_INDEX,
+        [0] * OTHER_METHOD_INDEX,
+        [0] * OTHER_METHOD_INDEX,
+    )
+    CLASS_OF, ENDS_US = [OTHER_CLASS] * (OTHER_METHOD_INDEX + 1), [0] * BUCKET_COUNT
+for byte in range(BYTE_VALUE_COUNT):
+    FIRST_OF[byte] = OTHER_METHOD_INDEX
+for place in range(OTHER_METHOD_INDEX - 1, -1, -1):
     word = measures.METHODS[place].encode()
     FIRST_OF[word[0]], LENGTH[place] = place, len(word)
     FIRST[place], SECOND[place], THIRD[place] = word[0], word[1], word[2]
@@ -52,14 +56,14 @@ def method_index(data: bytes) -> int:
     The method is recognized by its first three letters and its length.
     """
     p = data
-    if len(data) < LONGEST:
-        return OTHER
+    if len(data) < MAX_METHOD_BYTES:
+        return OTHER_METHOD_INDEX
     at = FIRST_OF[p[0]]
-    while at < OTHER and FIRST[at] == p[0]:
+    while at < OTHER_METHOD_INDEX and FIRST[at] == p[0]:
         if p[1] == SECOND[at] and p[2] == THIRD[at] and p[LENGTH[at]] == ord(" "):
             return at
         at += 1
-    return OTHER
+    return OTHER_METHOD_INDEX
 
 
 def status_code_of(data: bytes) -> int:
@@ -88,52 +92,52 @@ class TrafficStats:
         self.counters = counters
         self.tap: TraceTap | None = None  # set while a trace is active
         if not cython.compiled:
-            self.seen = [0] * CLASS_COUNT
+            self.received_per_class = [0] * CLASS_COUNT
         for kind in range(CLASS_COUNT):
-            self.seen[kind] = 0
+            self.received_per_class[kind] = 0
 
     def count_received(self, batch: list[tuple[int, bytes, int, bytes]]) -> None:
         """Count a batch of received messages and pass it to the trace tap."""
         for listener, _, _, data in batch:
             code = status_code_of(data)
             if code:
-                self.counters.add(RECEIVED_CODE + code, 1)
-                self.seen[RESPONSE_CLASS] += 1
+                self.counters.add(RECEIVED_STATUS_COLUMN_BASE + code, 1)
+                self.received_per_class[RESPONSE_CLASS] += 1
             elif listener != INTERNAL_LISTENER:
                 method = method_index(data)
                 self.counters.add(RECEIVED_METHOD + method, 1)
-                self.seen[CLASS_OF[method]] += 1
+                self.received_per_class[CLASS_OF[method]] += 1
         if self.tap is not None:
             self.tap.trace_received(batch)
 
-    def count_keepalive_responses(self, pongs: list[int]) -> None:
+    def count_keepalive_responses(self, responses: list[int]) -> None:
         """Count NAT keepalive responses; each entry has the status code in its upper 32 bits."""
-        for pong in pongs:
-            self.counters.add(RECEIVED_CODE + (pong >> 32), 1)
+        for pong in responses:
+            self.counters.add(RECEIVED_STATUS_COLUMN_BASE + (pong >> 32), 1)
 
     def count_sent(self, outbox: list[tuple[bytes, Address, int, Transaction | None]]) -> None:
         """Count the outgoing messages and pass them to the trace tap."""
         for data, _, _, _ in outbox:
             code = status_code_of(data)
             if code:
-                self.counters.add(SENT_CODE + code, 1)
+                self.counters.add(SENT_STATUS_COLUMN_BASE + code, 1)
             else:
                 self.counters.add(SENT_METHOD + method_index(data), 1)
         if self.tap is not None:
             self.tap.trace_sent(outbox)
 
-    def record_latency(self, waited_ns: int, taken_ns: int) -> None:
+    def record_latency(self, waited_ns: int, processing_ns: int) -> None:
         """Record the queueing and total latency of the messages of the finished loop iteration."""
         total = 0
         for kind in range(CLASS_COUNT):
-            count = self.seen[kind]
+            count = self.received_per_class[kind]
             if count:
                 total += count
-                self.seen[kind] = 0
+                self.received_per_class[kind] = 0
                 self._observe(
                     PROCESSING_TIME_COLUMN + kind * HISTOGRAM_COLUMNS,
                     count,
-                    (waited_ns + taken_ns) // 1_000,
+                    (waited_ns + processing_ns) // 1_000,
                 )
         self._observe(QUEUE_TIME_COLUMN, total, waited_ns // 1_000)
 

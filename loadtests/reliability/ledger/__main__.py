@@ -28,7 +28,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
-from loadtests.machine.namespaces import PHONES, NamespaceNetwork
+from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.agent import Agent, describe_message
 from loadtests.reliability.ledger.pair import ProviderPair
@@ -37,7 +37,7 @@ from loadtests.reliability.ledger.traffic import VIRTUAL_IP, Call, Traffic
 from loadtests.results.command import Report, build_option_parser, run_and_report
 
 DEFAULT_FAULTS: Final = "calm,move,workers,kill,isolate,drain,spool,wipe,split"
-UNREPLICATED_S: Final = 0.2  # on a busy machine, replication can lag this much
+MAX_REPLICATION_LAG_S: Final = 0.2  # on a busy machine, replication can lag this much
 SOCKET_LIFETIME_S: Final = 240.0  # of a phone; longer than any call
 MAX_WAIT_S: Final = 120.0  # after the last fault
 MAX_TRACES: Final = 20  # failed calls whose messages are printed
@@ -45,7 +45,7 @@ NUMBERS_PER_CALL: Final = 3
 MAX_FAULT_S: Final = 30.0  # beyond its planned duration, to estimate the number of users
 
 
-class Switchboard:
+class AgentNetwork:
     """Connects the ledger's user agents to real sockets and to the real clock."""
 
     def __init__(self, seed: int) -> None:
@@ -117,19 +117,21 @@ def find_leftovers(pair: ProviderPair) -> Iterator[str]:
                 yield f"stuck count: {calls} for {name} on node {node.number}"
 
 
-def audit_calls(board: Switchboard, pair: ProviderPair) -> audit.Verdict:
+def audit_calls(board: AgentNetwork, pair: ProviderPair) -> audit.Verdict:
     """Compare the ledger with the CDR files of both nodes."""
 
     def was_unreplicated(call: Call) -> bool:
         times = [at for at, _ in board.messages[call]]
-        return any(abs(at - cut) <= UNREPLICATED_S for cut in pair.replication_cuts for at in times)
+        return any(
+            abs(at - cut) <= MAX_REPLICATION_LAG_S for cut in pair.replication_cuts for at in times
+        )
 
     def was_in_split_brain(call: Call) -> bool:
         last_at = max((at for at, _ in board.messages[call]), default=call.began_at)
         return any(call.began_at <= end and start <= last_at for start, end in pair.split_brains)
 
     files = [path for node in pair.nodes for path in node.directory.glob(f"{setup.CDR_FILE}*")]
-    return audit.judge(board.traffic, files, was_unreplicated, was_in_split_brain)
+    return audit.audit_traffic(board.traffic, files, was_unreplicated, was_in_split_brain)
 
 
 def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
@@ -144,7 +146,7 @@ def inject_faults(pair: ProviderPair, names: list[str], seconds: float) -> None:
         pair.settle()
 
 
-def place_calls(board: Switchboard, pair: ProviderPair, args: argparse.Namespace) -> None:
+def place_calls(board: AgentNetwork, pair: ProviderPair, args: argparse.Namespace) -> None:
     """Place calls for as long as the faults last, and wait until they are over and billed."""
     pauses = random.Random(args.seed)
 
@@ -172,8 +174,8 @@ def measure(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     with (
         NamespaceNetwork() as network,
         closing(ProviderPair(network, folder, args.keepalived)) as pair,
-        network.in_namespace(PHONES),
-        closing(Switchboard(args.seed)) as board,
+        network.in_namespace(PHONES_NAMESPACE),
+        closing(AgentNetwork(args.seed)) as board,
     ):
         with ThreadPoolExecutor(1) as thread:  # the carriers must respond to health checks
             users = int(NUMBERS_PER_CALL * args.rate * longest_s)

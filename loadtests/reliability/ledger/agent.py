@@ -92,9 +92,9 @@ class Agent:
         self._send = send
         self._hostport = "{}:{}".format(*address)
         self._contact = f"Contact: <sip:{user}@{self._hostport}>\r\n"
-        self._numbers = count(1)
-        self._clients: dict[tuple[str, str], Transaction] = {}  # by branch and method
-        self._servers: dict[tuple[str, str], Transaction] = {}
+        self._unique_ids = count(1)
+        self._client_transactions: dict[tuple[str, str], Transaction] = {}  # by branch and method
+        self._server_transactions: dict[tuple[str, str], Transaction] = {}
         self._legs: dict[tuple[str, str], Leg] = {}  # by Call-ID and local tag
         # by Call-ID, From tag and CSeq number, to match ACKs and merged requests
         self._invites: dict[tuple[str, str, str], Transaction] = {}
@@ -108,10 +108,12 @@ class Agent:
             self._on_response(message)
         elif message.method == "ACK":
             self._on_ack(message)
-        elif known := self._servers.get((message.branch, message.method)):
+        elif known := self._server_transactions.get((message.branch, message.method)):
             self._transmit(known.message)
         else:
-            server = self._servers[message.branch, message.method] = Transaction(message)
+            server = self._server_transactions[message.branch, message.method] = Transaction(
+                message
+            )
             self._on_request(server)
 
     # -- Requests that this agent sends ------------------------------------------------------------
@@ -182,7 +184,7 @@ class Agent:
         self._start_client(client)
 
     def _new_token(self) -> str:
-        return f"{self.user.lstrip('+')}-{next(self._numbers)}"
+        return f"{self.user.lstrip('+')}-{next(self._unique_ids)}"
 
     def _new_leg(self, remote: str, target: str) -> Leg:
         host = DOMAIN if self.role == "phone" else self.address[0]
@@ -202,7 +204,7 @@ class Agent:
 
     def _start_client(self, client: Transaction) -> None:
         request = client.request
-        self._clients[request.branch, request.method] = client
+        self._client_transactions[request.branch, request.method] = client
         longest = TRANSACTION_TIMEOUT_S if request.method == "INVITE" else T2
         self._send_reliably(client, request.data, longest, client.on_response, TIMED_OUT, None)
 
@@ -236,7 +238,7 @@ class Agent:
             self._send(self, data)
 
     def _on_response(self, response: Packet) -> None:
-        client = self._clients.get((response.branch, response.method))
+        client = self._client_transactions.get((response.branch, response.method))
         if client is None:
             return
         status, is_invite = response.status, response.method == "INVITE"
@@ -299,7 +301,7 @@ class Agent:
     def _on_request(self, server: Transaction) -> None:
         request = server.request
         if request.method == "CANCEL":
-            invite = self._servers.get((request.branch, "INVITE"))
+            invite = self._server_transactions.get((request.branch, "INVITE"))
             self._respond(server, 481 if invite is None else 200)
             if invite is not None and invite.leg is not None:
                 self.finish(invite.leg, 487)
@@ -350,7 +352,9 @@ class Agent:
                 leg.on_event("transferred")
 
     def _on_ack(self, ack: Packet) -> None:
-        server = self._servers.get((ack.branch, "INVITE")) or self._invites.get(_invite_key(ack))
+        server = self._server_transactions.get((ack.branch, "INVITE")) or self._invites.get(
+            _invite_key(ack)
+        )
         if server is None or server.status < 200:
             return
         server.is_retransmitting = False

@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from loadtests.reliability.ledger.agent import DOMAIN, Leg
-from loadtests.reliability.ledger.traffic import KINDS, Call, Traffic
+from loadtests.reliability.ledger.traffic import CALL_KINDS, Call, Traffic
 from proxy.dialog.supersession import cdr_identity, cdr_rank
 
 RING_TIMEOUT_S: Final = 25.0  # as in the tutorial's policy
 # The longest that a failover may delay a message: the outage and the next retransmission.
-DELAY_S: Final = 10.0
+MAX_FAILOVER_DELAY_S: Final = 10.0
 DURATION_TOLERANCE_S: Final = 1.0
 CDR_MISSING: Final = "CDR missing"
 
@@ -46,7 +46,7 @@ class Verdict(NamedTuple):
         return any(each.text == CDR_MISSING for each in self.violations)
 
 
-def judge(
+def audit_traffic(
     traffic: Traffic,
     cdr_files: Iterable[Path],
     was_unreplicated: Callable[[Call], bool],
@@ -86,7 +86,7 @@ def find_call_faults(call: Call) -> Iterator[str]:
     yield from (f"failed: {each}" for each in call.complaints)
     if call.complaints or (call.original is not None and call.original.complaints):
         return
-    kind, answered = KINDS[call.kind], call.answered_legs
+    kind, answered = CALL_KINDS[call.kind], call.answered_legs
     wanted = 200 if kind.answered_by else kind.callee_status or 487
     if call.caller is not None and call.caller.status != wanted:
         yield f"failed: the caller got {call.caller.status} instead of {wanted}"
@@ -120,12 +120,16 @@ def _find_teardown_faults(call: Call, callee: Leg) -> Iterator[str]:
 def _find_ringing_faults(call: Call) -> Iterator[str]:
     caller_done_at = call.cancelled_at or (call.caller.final_at if call.caller else 0.0)
     for leg in call.callees:
-        limit = max(caller_done_at, leg.began_at) + DELAY_S
+        limit = max(caller_done_at, leg.began_at) + MAX_FAILOVER_DELAY_S
         if not leg.status or (leg.status == 487 and caller_done_at and leg.final_at > limit):
             yield f"left ringing: {leg.agent.role}"
     if call.kind == "unanswered" and len(call.callees) > 1:
         rang_s = call.callees[-1].began_at - call.callees[0].began_at
-        if not RING_TIMEOUT_S - DELAY_S <= rang_s <= RING_TIMEOUT_S + DELAY_S / 2:
+        if (
+            not RING_TIMEOUT_S - MAX_FAILOVER_DELAY_S
+            <= rang_s
+            <= RING_TIMEOUT_S + MAX_FAILOVER_DELAY_S / 2
+        ):
             yield f"ring timeout wrong: voicemail was called after {rang_s:.0f} s"
 
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from loadtests.machine import processes
-from loadtests.machine.namespaces import PHONES, NamespaceNetwork
+from loadtests.machine.namespaces import PHONES_NAMESPACE, NamespaceNetwork
 from loadtests.nodes import keepalived
 from loadtests.nodes.servers import NO_LOAD_SHEDDING, ServerFailed, Sipherd, wait_until
 from loadtests.reliability.ledger import setup
@@ -22,7 +22,7 @@ from workers.storage.setup import create_tables, run_in_db_transaction
 from workers.storage.subscribers import with_password, write_users
 
 ROUTER_IP: Final = "192.0.2.1"
-PATIENCE_S: Final = 60.0
+WAIT_TIMEOUT_S: Final = 60.0
 
 
 class ProviderNode(Sipherd):
@@ -65,7 +65,7 @@ class ProviderNode(Sipherd):
 
     def wait_until_healthy(self) -> None:
         """Wait until the node serves and is synchronised."""
-        if not wait_until(lambda: self._health() is HealthStatus.SERVING, PATIENCE_S, 0.2):
+        if not wait_until(lambda: self._health() is HealthStatus.SERVING, WAIT_TIMEOUT_S, 0.2):
             raise ServerFailed(f"node {self.number}: {check_health(self.runtime_dir).reason}")
 
     def _health(self) -> HealthStatus:
@@ -92,19 +92,28 @@ class ProviderNode(Sipherd):
         words = ["cat", "/sys/class/net/eth0/address"]
         mac = subprocess.check_output(self.network.command_in_namespace(self.number, words))
         self.network.run_ip_command(
-            PHONES, "neigh", "replace", VIRTUAL_IP, "lladdr", mac.decode().strip(), "dev", "br0"
+            PHONES_NAMESPACE,
+            "neigh",
+            "replace",
+            VIRTUAL_IP,
+            "lladdr",
+            mac.decode().strip(),
+            "dev",
+            "br0",
         )
 
     def set_switch_port(self, *options: str) -> None:
         """Change the node's port on the bridge, with options of `ip link set`."""
-        self.network.run_ip_command(PHONES, "link", "set", f"node{self.number}", *options)
+        self.network.run_ip_command(PHONES_NAMESPACE, "link", "set", f"node{self.number}", *options)
 
     def start_keepalived(self) -> None:
         """Start keepalived and `tell-keepalived` from the shipped files."""
         folder = self.directory
         texts = {
             "keepalived.conf": keepalived.build_keepalived_config(VIRTUAL_IP),
-            "tell-keepalived": keepalived.SHIPPED.with_name("tell-keepalived").read_text(),
+            "tell-keepalived": keepalived.SHIPPED_CONFIG_PATH.with_name(
+                "tell-keepalived"
+            ).read_text(),
         }
         for name, text in texts.items():
             local = text.replace("/run/sipherd-health", f"{folder}/health")
@@ -131,7 +140,7 @@ class ProviderNode(Sipherd):
         """Stop keepalived. Only after a clean stop has it released the virtual IP."""
         if is_clean and self._helpers:
             self._helpers[-1].terminate()
-            self._helpers[-1].wait(PATIENCE_S)
+            self._helpers[-1].wait(WAIT_TIMEOUT_S)
         while self._helpers:
             helper = self._helpers.pop()
             if helper.poll() is None:
@@ -144,9 +153,11 @@ class ProviderPair:
 
     def __init__(self, network: NamespaceNetwork, folder: Path, uses_keepalived: bool) -> None:
         # otherwise the bridge takes the address of a port, and changes it when that is unplugged
-        network.run_ip_command(PHONES, "link", "set", "br0", "address", "02:00:00:00:00:01")
+        network.run_ip_command(
+            PHONES_NAMESPACE, "link", "set", "br0", "address", "02:00:00:00:00:01"
+        )
         for address in (f"{ROUTER_IP}/24", PHONES_IP, *GATEWAYS.values()):
-            network.run_ip_command(PHONES, "addr", "add", address, "dev", "br0")
+            network.run_ip_command(PHONES_NAMESPACE, "addr", "add", address, "dev", "br0")
         self.nodes = [ProviderNode(network, folder / str(each), each) for each in setup.NODE_IPS]
         self.active, self.standby = self.nodes
         self._uses_keepalived = uses_keepalived
@@ -177,7 +188,7 @@ class ProviderPair:
             time.sleep(1.0)
             for node in self.nodes:
                 node.wait_until_healthy()
-        if not wait_until(lambda: sum(x.has_address for x in self.nodes) == 1, PATIENCE_S, 0.2):
+        if not wait_until(lambda: sum(x.has_address for x in self.nodes) == 1, WAIT_TIMEOUT_S, 0.2):
             raise ServerFailed("the virtual IP is not on exactly one node")
         self.active, self.standby = sorted(self.nodes, key=lambda node: not node.has_address)
 
@@ -236,7 +247,7 @@ class ProviderPair:
         """Stop the active server cleanly. As under systemd, the virtual IP leaves first."""
         self.active.stop_keepalived(is_clean=True)
         self._act_as_keepalived(self.standby)
-        self.active.stop(PATIENCE_S)
+        self.active.stop(WAIT_TIMEOUT_S)
         time.sleep(seconds)
         self._boot(self.active)
 
@@ -281,7 +292,7 @@ class ProviderPair:
         file.rename(f"{file}.{time.monotonic_ns()}")
         file.mkdir()
         if self._uses_keepalived and not wait_until(
-            lambda: self.standby.has_address, PATIENCE_S, 0.2
+            lambda: self.standby.has_address, WAIT_TIMEOUT_S, 0.2
         ):
             raise ServerFailed("the virtual IP stays with a node that cannot write CDRs")
         time.sleep(seconds)

@@ -12,8 +12,10 @@ from loadtests.reliability.ledger.traffic import HIDE_HEADER, VIRTUAL_IP
 NODE_IPS: Final = {1: "192.0.2.10", 2: "192.0.2.11"}
 PING_INTERVAL_S: Final = 8  # short, so that most calls are pinged
 CDR_FILE: Final = "cdr.jsonl"
-_ROUTE: Final = "    if number.startswith(OURS):\n"
-_HIDING: Final = f'    if "{HIDE_HEADER}" in request.headers:\n        request.hide_topology()\n'
+_ROUTING_LINE: Final = "    if number.startswith(OURS):\n"
+_TOPOLOGY_HIDING_LINES: Final = (
+    f'    if "{HIDE_HEADER}" in request.headers:\n        request.hide_topology()\n'
+)
 
 
 def _read_tutorial(language: str) -> list[str]:
@@ -29,7 +31,10 @@ def _replace(text: str, *changes: tuple[str, str]) -> str:
 
 def build_policy() -> str:
     """Return the tutorial's policy, which also hides the topology of calls that ask for it."""
-    return _replace(_read_tutorial("python")[0], (re.escape(_ROUTE), _HIDING + _ROUTE))
+    return _replace(
+        _read_tutorial("python")[0],
+        (re.escape(_ROUTING_LINE), _TOPOLOGY_HIDING_LINES + _ROUTING_LINE),
+    )
 
 
 def build_config(node: int, folder: Path, peer_key: str = "", is_anycast: bool = False) -> str:

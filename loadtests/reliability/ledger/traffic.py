@@ -22,10 +22,10 @@ PHONES_IP: Final = "198.51.100.1"
 GATEWAYS: Final = {"north": "203.0.113.1", "south": "203.0.113.2", "box": "192.0.2.20"}
 OUR_PREFIX, FIXED_PREFIX, MOBILE_PREFIX = "+4930555", "+4940777", "+4917777"
 FIRST_PORT: Final = 10_000
-NEVER: Final = 0  # as a final status: the callee lets it ring
-PATIENCE_S: Final = 70.0  # after which a caller cancels a call that should have been answered
+NO_FINAL_RESPONSE: Final = 0  # as a final status: the callee lets it ring
+WAIT_TIMEOUT_S: Final = 70.0  # after which a caller cancels a call that should have been answered
 HIDE_HEADER: Final = "X-Hide"  # asks the policy for topology hiding
-_NUMBER: Final = re.compile(r"sip:(\+\d+)@")
+_DIALLED_NUMBER_PATTERN: Final = re.compile(r"sip:(\+\d+)@")
 
 
 class CallKind(NamedTuple):
@@ -39,7 +39,7 @@ class CallKind(NamedTuple):
 
 
 CARRIERS: Final = ("north", "south")
-KINDS: Final = {
+CALL_KINDS: Final = {
     "local": CallKind(4, OUR_PREFIX, 200, ("phone",)),
     "incoming": CallKind(3, OUR_PREFIX, 200, ("phone",), is_incoming=True),
     "outgoing": CallKind(5, FIXED_PREFIX, 200, CARRIERS),
@@ -47,9 +47,9 @@ KINDS: Final = {
     "overflow": CallKind(2, FIXED_PREFIX, 200, ("south",)),  # north responds 503
     "outgoing busy": CallKind(1, FIXED_PREFIX, 486, ()),
     "busy": CallKind(1, OUR_PREFIX, 486, ("box",)),
-    "unanswered": CallKind(2, OUR_PREFIX, NEVER, ("box",)),
-    "cancelled": CallKind(2, OUR_PREFIX, NEVER, ()),
-    "outgoing cancelled": CallKind(2, FIXED_PREFIX, NEVER, ()),
+    "unanswered": CallKind(2, OUR_PREFIX, NO_FINAL_RESPONSE, ("box",)),
+    "cancelled": CallKind(2, OUR_PREFIX, NO_FINAL_RESPONSE, ()),
+    "outgoing cancelled": CallKind(2, FIXED_PREFIX, NO_FINAL_RESPONSE, ()),
     "transferred": CallKind(3, OUR_PREFIX, 200, ("phone",), is_incoming=True),
     "dead": CallKind(1, OUR_PREFIX, 200, ("phone",)),  # the callee loses power during the call
     "transfer to phone": CallKind(0, OUR_PREFIX, 200, ("phone",)),
@@ -59,7 +59,7 @@ KINDS: Final = {
 
 @dataclass(eq=False)
 class Call:
-    """One line of the ledger: the plan for a call, and what its parties saw."""
+    """One test call: its planned course, and what its caller and callees observed."""
 
     kind: str
     number: str
@@ -112,28 +112,28 @@ class Traffic:
 
     def find_call(self, uri: str) -> Call | None:
         """Return the call to the number in a URI, if there is one."""
-        found = _NUMBER.search(uri)
+        found = _DIALLED_NUMBER_PATTERN.search(uri)
         return self.calls.get(found[1]) if found else None
 
     def find_call_of_message(self, agent: Agent, data: bytes) -> Call | None:
         """Return the call to which an agent's message belongs; for a transfer, the original."""
         if agent in self._call_of_phone:
             return self._call_of_phone[agent]
-        for number in _NUMBER.findall(data.decode()):
+        for number in _DIALLED_NUMBER_PATTERN.findall(data.decode()):
             if call := self.calls.get(number):
                 return call.original or call
         return None
 
     def start_call(self, kinds: list[str] | None = None, hidden_share: float = 0.25) -> Call:
         """Register the phones of a new call of one of the given kinds, and then dial."""
-        names = kinds or [*KINDS]
-        kind = self._random.choices(names, [KINDS[each].weight for each in names])[0]
+        names = kinds or [*CALL_KINDS]
+        kind = self._random.choices(names, [CALL_KINDS[each].weight for each in names])[0]
         call = self._plan_call(kind, self._random.random() < hidden_share)
         if kind == "transferred":
             target = self._random.choice(("transfer to phone", "transfer to carrier"))
             call.transfer = self._plan_call(target, is_hidden=False)
             call.transfer.original, call.transfer.payer = call, call.number
-        if KINDS[kind].is_incoming:
+        if CALL_KINDS[kind].is_incoming:
             caller = self.gateways[self._random.choice(CARRIERS)]
         else:
             caller = self._add_phone(call, self._new_number(OUR_PREFIX))
@@ -151,7 +151,7 @@ class Traffic:
         return f"{prefix}{self._serial:05}"
 
     def _plan_call(self, kind: str, is_hidden: bool) -> Call:
-        number, between = self._new_number(KINDS[kind].prefix), self._random.uniform
+        number, between = self._new_number(CALL_KINDS[kind].prefix), self._random.uniform
         call = Call(kind, number, is_hidden, between(0.3, 6), between(1, 14), self.scheduler.now)
         self.calls[number] = call
         return call
@@ -185,7 +185,7 @@ class Traffic:
         host = DOMAIN if caller.role == "phone" else VIRTUAL_IP
         call.caller = caller.dial(call.number, host, f"{HIDE_HEADER}: yes\r\n" * call.is_hidden)
         call.caller.on_event = partial(self._on_caller_event, call, call.caller)
-        self.scheduler.call_later(PATIENCE_S, self._give_up, call, call.caller)
+        self.scheduler.call_later(WAIT_TIMEOUT_S, self._give_up, call, call.caller)
 
     def _on_caller_event(self, call: Call, leg: Leg, event: str) -> None:
         if event == "ringing" and "cancelled" in call.kind:
@@ -248,7 +248,7 @@ class Traffic:
         transferor.on_event = on_event
         refer_to = f"Refer-To: <sip:{call.transfer.number}@{DOMAIN}>\r\n"
         transferor.agent.request(transferor, "REFER", on_response, refer_to)
-        self.scheduler.call_later(PATIENCE_S, self._hang_up, call, transferee)
+        self.scheduler.call_later(WAIT_TIMEOUT_S, self._hang_up, call, transferee)
 
     def _end_transferred(self, call: Call, transferee: Leg) -> None:
         assert call.transfer is not None
@@ -275,5 +275,5 @@ class Traffic:
             later(call.ring_s / 4, agent.finish, leg, 503)
         else:
             later(0.05 if agent.role == "phone" else call.ring_s / 5, agent.ring, leg)
-            if status := KINDS[call.kind].callee_status:
+            if status := CALL_KINDS[call.kind].callee_status:
                 later(call.ring_s, agent.finish, leg, status)

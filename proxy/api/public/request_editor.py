@@ -148,7 +148,7 @@ class RequestEditor(RequestFields):
         relay = self._request.relaying
         relay.get_loop_hash()  # it covers the Route as received
         relay.drop_routes = len(relay.message.values(ROUTE))
-        relay.drop_last = False
+        relay.drop_last_route = False
         relay.remaining_routes = []
 
     def remove_identity(self) -> int:

@@ -56,15 +56,15 @@ def switch_to_current_flow(worker: WorkerContext, aor: bytes, target: Target) ->
 
 
 def current_received_address(
-    worker: WorkerContext, aor: bytes, contact: bytes, reached: bytes
+    worker: WorkerContext, aor: bytes, contact: bytes, real_address: bytes
 ) -> bytes:
     """Return the address at which a party of a call can be reached now.
 
-    That is the stored address `reached`, unless its connection has closed and the phone has
+    That is the stored address `real_address`, unless its connection has closed and the phone has
     registered for `aor` over a new one.
     """
     target = target_for(contact)
-    target.received = reached
+    target.received = real_address
     if not is_reachable(worker, target):
         switch_to_current_flow(worker, aor, target)
     return target.received
@@ -98,15 +98,15 @@ def format_connection_id(source: Address) -> bytes:
     return source.via_flow_text
 
 
-def response_destination(ours: Via, below: Via) -> tuple[Address | None, bytes]:
+def response_destination(our_via: Via, next_via: Via) -> tuple[Address | None, bytes]:
     """Return where to forward a response that matches no transaction.
 
-    `ours` is this server's Via and `below` the next one. The result is the destination (None if
-    there is none) and the request's origin, which is needed to verify the signature in this
+    `our_via` is this server's Via and `next_via` the next one. The result is the destination (None
+    if there is none) and the request's origin, which is needed to verify the signature in this
     server's Via branch.
     """
-    address = response_address(below)
-    name = ours.param(b"i")
+    address = response_address(next_via)
+    name = our_via.param(b"i")
     if address is None or not name:
         return address, b"" if address is None else address.host
     transport, _, flow = name.partition(b"-")

@@ -14,6 +14,6 @@ cdef class NextHop:
 
 @cython.locals(transport=bytes)
 cpdef Uri with_default_transport(Uri uri, bytes transport)
-cpdef NextHop next_hop(Uri uri, tuple served)
+cpdef NextHop next_hop(Uri uri, tuple supported_transports)
 cpdef Address literal_hop_address(NextHop hop)
 cpdef Address literal_address(bytes host, int port)

@@ -19,9 +19,9 @@ from proxy.limits.bounds import DNS_NAME_BYTES, MAX_DNS_RECORDS, MAX_RESOLVED_TA
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.sip.uri import Uri, parse_uri
 
-LABEL_BYTES = 63
-_NAME_BYTES = frozenset(b"abcdefghijklmnopqrstuvwxyz0123456789-_.")
-_KINDS = {4: "A", 6: "AAAA"}
+MAX_DNS_LABEL_BYTES = 63
+_DNS_NAME_CHARACTERS = frozenset(b"abcdefghijklmnopqrstuvwxyz0123456789-_.")
+_RECORD_TYPE_BY_IP_VERSION = {4: "A", 6: "AAAA"}
 
 
 @cython.freelist(16)
@@ -78,18 +78,18 @@ def with_default_transport(uri: Uri, transport: bytes) -> Uri:
     return parse_uri(uri.raw + b";transport=" + transport)
 
 
-def next_hop(uri: Uri, served: tuple[bytes, ...]) -> NextHop:
+def next_hop(uri: Uri, supported_transports: tuple[bytes, ...]) -> NextHop:
     """Return a URI's next hop (RFC 3263 §4); raise LocateError if its transport is unusable."""
     transport = uri.transport
     if uri.scheme == b"sips":
         if transport == b"udp":
             raise LocateError("sips requires TLS and cannot use UDP")
         transport = b"wss" if transport in (b"ws", b"wss") else b"tls"  # §26.2.2
-        if transport not in served:
+        if transport not in supported_transports:
             raise LocateError("sips requires a TLS listener")
     elif uri.scheme != b"sip":
         raise LocateError(f"cannot send to a {uri.scheme.decode('ascii', 'replace')} URI")
-    elif transport and transport not in served:
+    elif transport and transport not in supported_transports:
         raise LocateError(f"no listener for transport {transport.decode('ascii', 'replace')}")
     return NextHop(uri.maddr or uri.host, uri.port, transport)
 
@@ -159,7 +159,7 @@ def locate_sip_server(
 
 
 def _normalize_dns_name(host: bytes) -> bytes:
-    """Return `host` normalised for a DNS query; raise SearchFailed if it is invalid."""
+    """Return `host` normalised for a DNS query; raise `NextHopLookupError` if it is invalid."""
     name = host.lower().removesuffix(b".")
     if not is_dns_name(name):
         raise NextHopLookupError("not a host name")
@@ -168,13 +168,13 @@ def _normalize_dns_name(host: bytes) -> bytes:
 
 def is_dns_name(name: bytes) -> bool:
     """Return True if the lower-case `name` is a valid DNS host name."""
-    if not 0 < len(name) <= DNS_NAME_BYTES or not _NAME_BYTES.issuperset(name):
+    if not 0 < len(name) <= DNS_NAME_BYTES or not _DNS_NAME_CHARACTERS.issuperset(name):
         return False
     labels = name.split(b".")
     # an IP address that `literal_address` rejected, or an unusual spelling of one
     if labels[-1].isdigit():
         return False
-    return all(0 < len(label) <= LABEL_BYTES for label in labels)
+    return all(0 < len(label) <= MAX_DNS_LABEL_BYTES for label in labels)
 
 
 def _select_srv_targets(
@@ -216,11 +216,11 @@ def _select_srv_targets(
 
 def _usable_srv_records(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
     offered = [record for record in records if record.port and is_dns_name(record.target)]
-    offered.sort(key=_priority)
+    offered.sort(key=_srv_priority)
     return order_srv_records(offered[:MAX_DNS_RECORDS], uniform)
 
 
-def _priority(record: Srv) -> int:
+def _srv_priority(record: Srv) -> int:
     return record.priority
 
 
@@ -252,33 +252,35 @@ def order_srv_records(records: Sequence[Srv], uniform: Uniform) -> list[Srv]:
     ordered: list[Srv] = []
     for priority in sorted({record.priority for record in records}):
         # Weight 0 goes first, so that it keeps a very small chance.
-        waiting = sorted((r for r in records if r.priority == priority), key=_weight)
+        waiting = sorted((r for r in records if r.priority == priority), key=_srv_weight)
         while waiting:
             ordered.append(waiting.pop(_pick_by_weight(waiting, uniform)))
     return ordered
 
 
-def _weight(record: Srv) -> int:
+def _srv_weight(record: Srv) -> int:
     return record.weight
 
 
-def _pick_by_weight(waiting: list[Srv], uniform: Uniform) -> int:
-    total = sum(record.weight for record in waiting)
+def _pick_by_weight(candidates: list[Srv], uniform: Uniform) -> int:
+    total = sum(record.weight for record in candidates)
     mark = int(uniform() * (total + 1))
     running = 0
-    for index, record in enumerate(waiting):
+    for index, record in enumerate(candidates):
         running += record.weight
         if running >= mark:
             return index
-    return len(waiting) - 1
+    return len(candidates) - 1
 
 
 def _resolve_srv_targets(
-    places: list[Srv], families: Sequence[int], transport: int, domain: bytes
+    srv_targets: list[Srv], families: Sequence[int], transport: int, domain: bytes
 ) -> NextHopLookup:
     """Resolve all SRV targets to addresses; targets that fail are skipped."""
     queries = tuple(
-        DnsQuery(place.target, _KINDS[family]) for place in places for family in families
+        DnsQuery(place.target, _RECORD_TYPE_BY_IP_VERSION[family])
+        for place in srv_targets
+        for family in families
     )
     answers = yield queries
     targets: list[Address] = []
@@ -286,7 +288,7 @@ def _resolve_srv_targets(
     for index, answer in enumerate(answers):
         failed = failed or answer.failed
         for text in cast("tuple[bytes, ...]", answer.records[:MAX_DNS_RECORDS]):
-            port = places[index // len(families)].port
+            port = srv_targets[index // len(families)].port
             address = _with_transport(literal_address(text, port), transport, domain)
             if address is not None and address not in targets:
                 targets.append(address)

@@ -58,11 +58,11 @@ def _top_route_hostname(request: ServerRequest) -> NextHop | None:
         return None
 
 
-def _pop_route_if_local(request: ServerRequest, located: Any) -> bool:
+def _pop_route_if_local(request: ServerRequest, dns_result: Any) -> bool:
     """Remove the top Route and return True if it resolved to one of our listeners."""
     identity = request.worker.identity
-    if not located or not any(
-        identity.is_listening_address(at.host, at.port) for at in located.targets
+    if not dns_result or not any(
+        identity.is_listening_address(at.host, at.port) for at in dns_result.targets
     ):
         return False
     relay = request.relaying

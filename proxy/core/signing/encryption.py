@@ -23,9 +23,9 @@ MAC_PLACEHOLDER = bytes(MAC_BYTES)
 TOKEN_CACHE_SIZE = 16_384  # cached tokens; ringing calls get theirs back in responses
 # RFC 4648 §5: characters that are allowed in a URI parameter
 BASE64_DIGITS = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_"
-FROM_URL = bytes.maketrans(b"-_", b"+/")
+URLSAFE_TO_STANDARD_BASE64 = bytes.maketrans(b"-_", b"+/")
 # Compression dictionary for Via and Route. Other nodes decode with it, so it must not change.
-COMPRESSION_WORDS = (
+COMPRESSION_DICTIONARY = (
     (b"SIP/2.0/UDP ", b"\x80"),
     (b"SIP/2.0/T", b"\x81"),
     (b"<sip:", b"\x82"),
@@ -36,37 +36,44 @@ COMPRESSION_WORDS = (
     (b";lr;did=", b"\x87"),
     (b";k=", b"\x88"),
 )
-WORD_INITIALS = bytes(any(word[0] == byte for word, _ in COMPRESSION_WORDS) for byte in range(256))
+DICTIONARY_FIRST_BYTES = bytes(
+    any(word[0] == byte for word, _ in COMPRESSION_DICTIONARY) for byte in range(256)
+)
 UNCOMPRESSED_MARKER = b"\xff"  # prefix of uncompressed text that has non-ASCII bytes
 _draft = BytesBuilder()
 
 
-def encrypt_token(signer: Signer, bound: bytes, texts: list[bytes], packs: bool = False) -> bytes:
+def encrypt_token(
+    signer: Signer, context: bytes, texts: list[bytes], compressed: bool = False
+) -> bytes:
     """Encrypt a list of strings into a token that can travel in a URI and that only the cluster
     reads.
 
-    Every node produces the same token. `texts` must not contain NUL bytes. `bound` is the context
-    that the token is valid for, such as a Call-ID. With `packs` the texts are compressed first.
+    Every node produces the same token. `texts` must not contain NUL bytes. `context` is the context
+    that the token is valid for, such as a Call-ID. With `compressed` the texts are compressed
+    first.
     """
     text = b"\0".join(texts)
-    if packs:
+    if compressed:
         text = _compress_headers(text)
-    mac = signer.token_mac(bound, text)
+    mac = signer.token_mac(context, text)
     whole = mutable_copy(MAC_PLACEHOLDER + text)
     _xor_word(whole, 0, mac)
     _apply_keystream(signer, mac, whole)
     made = _encode_base64(whole)
-    put_in_bounded_cache(signer.token_cache, made, (bound, texts))
+    put_in_bounded_cache(signer.token_cache, made, (context, texts))
     return made
 
 
-def decrypt_token(signer: Signer, bound: bytes, text: bytes, packs: bool = False) -> list[bytes]:
-    """Decrypt a token into its texts; return [] unless it is valid for the context `bound`."""
+def decrypt_token(
+    signer: Signer, context: bytes, text: bytes, compressed: bool = False
+) -> list[bytes]:
+    """Decrypt a token into its texts; return [] unless it is valid for the context `context`."""
     known = signer.token_cache.get(text)
-    if known is not None and known[0] == bound:
+    if known is not None and known[0] == context:
         return known[1]
     try:
-        whole = mutable_copy(a2b_base64(text.translate(FROM_URL) + b"=="))
+        whole = mutable_copy(a2b_base64(text.translate(URLSAFE_TO_STANDARD_BASE64) + b"=="))
     except ValueError:
         return []
     if len(whole) <= MAC_BYTES:
@@ -74,21 +81,21 @@ def decrypt_token(signer: Signer, bound: bytes, text: bytes, packs: bool = False
     mac = int.from_bytes(whole[:MAC_BYTES], "big")
     _apply_keystream(signer, mac, whole)
     found = frozen_copy(whole)[MAC_BYTES:]
-    if signer.token_mac(bound, found) != mac:
+    if signer.token_mac(context, found) != mac:
         return []
-    texts = (_decompress_headers(found) if packs else found).split(b"\0")
-    put_in_bounded_cache(signer.token_cache, text, (bound, texts))
+    texts = (_decompress_headers(found) if compressed else found).split(b"\0")
+    put_in_bounded_cache(signer.token_cache, text, (context, texts))
     return texts
 
 
-def put_in_bounded_cache(known: dict[bytes, Any], name: bytes, meaning: Any) -> int:
-    """Store `meaning` under the key `name` in the size-limited cache `known`.
+def put_in_bounded_cache(cache: dict[bytes, Any], key: bytes, value: Any) -> int:
+    """Store `value` under the key `key` in the size-limited cache `cache`.
 
     A full cache is cleared first. The cache saves work for later messages of the same call.
     """
-    if len(known) >= TOKEN_CACHE_SIZE:
-        known.clear()
-    known[name] = meaning
+    if len(cache) >= TOKEN_CACHE_SIZE:
+        cache.clear()
+    cache[key] = value
     return 0
 
 
@@ -108,17 +115,17 @@ def _encode_base64(raw: bytearray) -> bytes:
     return frozen_copy(text)[: (4 * size + 2) // 3]
 
 
-def _apply_keystream(signer: Signer, mac: int, whole: bytearray) -> int:
+def _apply_keystream(signer: Signer, mac: int, token: bytearray) -> int:
     """Encrypt or decrypt the bytes after the MAC in place, by XOR with the keystream."""
-    for at in range(MAC_BYTES, len(whole), 8):
-        _xor_word(whole, at, signer.token_keystream(mac, at // 8 - 1))
+    for at in range(MAC_BYTES, len(token), 8):
+        _xor_word(token, at, signer.token_keystream(mac, at // 8 - 1))
     return 0
 
 
-def _xor_word(whole: bytearray, at: int, word: int) -> int:
+def _xor_word(token: bytearray, at: int, word: int) -> int:
     """XOR up to eight bytes at offset `at` with a big-endian 64-bit `word`."""
-    p = whole
-    for i in range(min(8, len(whole) - at)):
+    p = token
+    for i in range(min(8, len(token) - at)):
         p[at + i] ^= word >> (56 - 8 * i) & 0xFF
     return 0
 
@@ -131,10 +138,10 @@ def _compress_headers(text: bytes) -> bytes:
     draft = _draft
     draft.reset()
     start = at = 0
-    end, begins_word = len(text), WORD_INITIALS
+    end, begins_word = len(text), DICTIONARY_FIRST_BYTES
     while at < end:
         if begins_word[p[at]]:
-            for word, byte in COMPRESSION_WORDS:
+            for word, byte in COMPRESSION_DICTIONARY:
                 stop = at + len(word)
                 if stop <= end and p[at + 1] == word[1] and slice_equals(p, at, stop, word):
                     draft.add_slice(text, start, at)
@@ -151,6 +158,6 @@ def _decompress_headers(text: bytes) -> bytes:
     """Decompress text that `_compress_headers` has compressed."""
     if text.startswith(UNCOMPRESSED_MARKER):
         return text[1:]
-    for word, byte in COMPRESSION_WORDS:
+    for word, byte in COMPRESSION_DICTIONARY:
         text = text.replace(byte, word)
     return text

@@ -41,18 +41,19 @@ cdef inline bytes _unescape_flow_address(bytes tokens, Py_ssize_t start, Py_ssiz
     put_place(PyBytes_AS_STRING(made), <Bytes>tokens + start, end - start, True)
     return made
 
-cpdef bytes flow_token(Signer signer, bytes side, bytes call_id, bytes contact, bytes reach)
+cpdef bytes flow_token(Signer signer, bytes param_prefix, bytes call_id, bytes contact,
+    bytes real_address)
 @cython.locals(at=int, start=int, end=int, reach=bytes)
 cpdef bytes flow_token_address(
-    Signer signer, bytes tokens, bytes side, bytes call_id, bytes contact
+    Signer signer, bytes tokens, bytes param_prefix, bytes call_id, bytes contact
 )
 @cython.locals(p=Bytes, start=int, end=int, size=int, after=int, port=int, uri=Uri)
 cdef unsigned long long _flow_token_mac(
-    Signer signer, bytes call_id, bytes contact, bytes reach
+    Signer signer, bytes call_id, bytes contact, bytes real_address
 ) except? 0
 @cython.locals(index=int, start=Py_ssize_t, at=Py_ssize_t, value=bytes, token=bytes)
 cpdef tuple callee_token_edits(
-    Signer signer, bytes route, Message response, bytes contact, bytes reach
+    Signer signer, bytes route, Message response, bytes contact, bytes real_address
 )
 @cython.locals(hostport=bytes, params=bytes, host=bytes, port=bytes, uri=bytes)
-cpdef bytes contact_with_address(bytes contact, bytes reach)
+cpdef bytes contact_with_address(bytes contact, bytes real_address)

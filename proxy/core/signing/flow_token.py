@@ -45,22 +45,26 @@ MAC_BYTES = 16
 TRANSPORT_PARAMS = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
 
 
-def flow_token(signer: Signer, side: bytes, call_id: bytes, contact: bytes, reach: bytes) -> bytes:
+def flow_token(
+    signer: Signer, param_prefix: bytes, call_id: bytes, contact: bytes, real_address: bytes
+) -> bytes:
     """Build a flow token: a signed Record-Route parameter with the real address of a party.
 
-    `reach` is the address at which the party is reached through NAT, and `contact` its Contact URI.
-    `side` is the parameter's prefix, `;caller=` or `;callee=`.
+    `real_address` is the address at which the party is reached through NAT, and `contact` its
+    Contact URI. `param_prefix` is the parameter's prefix, `;caller=` or `;callee=`.
     """
-    return _format_flow_token(side, reach, _flow_token_mac(signer, call_id, contact, reach))
+    return _format_flow_token(
+        param_prefix, real_address, _flow_token_mac(signer, call_id, contact, real_address)
+    )
 
 
 def flow_token_address(
-    signer: Signer, tokens: bytes, side: bytes, call_id: bytes, contact: bytes
+    signer: Signer, tokens: bytes, param_prefix: bytes, call_id: bytes, contact: bytes
 ) -> bytes:
     """Return a Contact's real address from a Route's flow tokens; empty if none is valid."""
-    at = find_text(tokens, side)
+    at = find_text(tokens, param_prefix)
     while at >= 0:
-        start = at + len(side)
+        start = at + len(param_prefix)
         end = find_byte(tokens, start, len(tokens), ord(";"))
         if end < 0:
             end = len(tokens)
@@ -71,11 +75,11 @@ def flow_token_address(
             ):
                 return reach
         tokens = slice_bytes(tokens, end, len(tokens))
-        at = find_text(tokens, side)
+        at = find_text(tokens, param_prefix)
     return b""
 
 
-def _flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, reach: bytes) -> int:
+def _flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, real_address: bytes) -> int:
     """Return the MAC of a flow token, over Call-ID, Contact host and port, and address."""
     p = contact
     size = len(contact)
@@ -86,13 +90,15 @@ def _flow_token_mac(signer: Signer, call_id: bytes, contact: bytes, reach: bytes
         after = find_byte(p, end, size, ord(";"))
         port = scan_number(p, end + 1, after if after >= 0 else size, 65_535)
         if port > 0:
-            return signer.flow_token_mac(call_id, slice_bytes(contact, start, end), port, reach)
+            return signer.flow_token_mac(
+                call_id, slice_bytes(contact, start, end), port, real_address
+            )
     uri = parse_uri(contact)
-    return signer.flow_token_mac(call_id, uri.host, uri.port or SIP_PORT, reach)
+    return signer.flow_token_mac(call_id, uri.host, uri.port or SIP_PORT, real_address)
 
 
 def callee_token_edits(
-    signer: Signer, route: bytes, response: Message, contact: bytes, reach: bytes
+    signer: Signer, route: bytes, response: Message, contact: bytes, real_address: bytes
 ) -> tuple[tuple[int, bytes | None], ...]:
     """Return the edit that adds the callee's flow token to our Record-Route in a response.
 
@@ -106,19 +112,19 @@ def callee_token_edits(
     if not slice_equals(response.data, start, start + len(route), route):
         return ()
     value = response.value(index)
-    token = flow_token(signer, CALLEE_PARAM, response.call_id, contact, reach)
+    token = flow_token(signer, CALLEE_PARAM, response.call_id, contact, real_address)
     at = find_text(value, COOKIE_PARAM)
     if at < 0 or token in value:
         return ()
     return ((index, value[:at] + token + value[at:]),)
 
 
-def contact_with_address(contact: bytes, reach: bytes) -> bytes:
-    """Return a Contact value whose host and port are replaced by the real address `reach`.
+def contact_with_address(contact: bytes, real_address: bytes) -> bytes:
+    """Return a Contact value whose host and port are replaced by the real address `real_address`.
 
     This is used for a party whose NAT mapping has changed.
     """
-    hostport, _, params = reach.partition(b";")
+    hostport, _, params = real_address.partition(b";")
     host, _, port = hostport.rpartition(b":")
     uri = uri_with(parse_uri(contact), None, host, int(port))
     if params:  # a parameter must not occur twice (RFC 3261 §19.1.1)

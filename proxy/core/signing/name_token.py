@@ -35,16 +35,16 @@ def decode_from_to_token(
     return decrypt_token(signer, call_id, token)
 
 
-def contact_with_host(value: bytes, place: bytes) -> bytes:
+def contact_with_host(value: bytes, address: bytes) -> bytes:
     """Return a Contact value that keeps its user part but points to another address.
 
-    `place` holds the new host, port and URI parameters.
+    `address` holds the new host, port and URI parameters.
     """
     try:
         first = parse_contacts([value])[0]
     except BadMessage:
-        return b"<sip:" + place + b">"
+        return b"<sip:" + address + b">"
     login, at, _ = first.uri.rpartition(b"@")
-    named = (login if at else first.uri.partition(b":")[0] or b"sip") + (at or b":") + place
+    named = (login if at else first.uri.partition(b":")[0] or b"sip") + (at or b":") + address
     params = b";" + first.params if first.params else b""
     return b"<" + named + b">" + params + value.partition(first.raw)[2]

@@ -34,9 +34,11 @@ cdef inline bint matches_hex16(
     put_digits(digits, number)
     return memcmp(p + at, digits, 16) == 0
 
-cdef unsigned long long LOW_32_BITS, ROUTE_COOKIE, FLOW, NAMES, NAMES_KEY, OWN_TAG, OWN_BRANCH
+cdef unsigned long long LOW_32_BITS, MAC_DOMAIN_ROUTE_COOKIE, MAC_DOMAIN_FLOW_TOKEN
+cdef unsigned long long MAC_DOMAIN_TOKEN, MAC_DOMAIN_KEYSTREAM, MAC_DOMAIN_TO_TAG
+cdef unsigned long long MAC_DOMAIN_OWN_BRANCH
 cdef Py_ssize_t BRANCH_BYTES
-cdef bytes COOKIE
+cdef bytes MAGIC_COOKIE
 cdef SipHash _hash
 
 cdef inline bytes _format_branch(unsigned long long mac, unsigned long long suffix):
@@ -63,14 +65,15 @@ cdef class Signer:
     ) except? 0
     @cython.locals(suffix="unsigned long long")
     cpdef bytes make_via_branch(
-        self, Message request, bytes origin, unsigned long long loop, unsigned long long aim
+        self, Message request, bytes origin, unsigned long long loop_hash,
+        unsigned long long target_hash
     )
     @cython.locals(suffix="unsigned long long")
     cpdef bint verify_via_branch(
         self, bytes branch, bytes next_branch, bytes origin, Message response
     ) except *
     @cython.locals(made=SipHash)
-    cdef unsigned long long _mac(
+    cdef unsigned long long _branch_mac(
         self, bytes branch, bytes origin, Message message, unsigned long long suffix
     ) except? 0
     cpdef bytes route_cookie(self, bytes call_id, bytes caller_tag, bytes did=*)
@@ -78,16 +81,17 @@ cdef class Signer:
         self, bytes data, Py_ssize_t at, bytes call_id, bytes caller_tag, bytes did
     ) except -1
     @cython.locals(made=SipHash)
-    cdef unsigned long long _cookie(self, bytes call_id, bytes caller_tag, bytes did) except? 0
+    cdef unsigned long long _route_cookie_mac(self, bytes call_id, bytes caller_tag,
+        bytes did) except? 0
     @cython.locals(made=SipHash)
     cpdef unsigned long long flow_token_mac(
-        self, bytes call_id, bytes host, unsigned long long port, bytes reach
+        self, bytes call_id, bytes host, unsigned long long port, bytes real_address
     ) except? 0
     @cython.locals(made=SipHash)
-    cpdef unsigned long long token_mac(self, bytes call_id, bytes names) except? 0
+    cpdef unsigned long long token_mac(self, bytes call_id, bytes plaintext) except? 0
     @cython.locals(made=SipHash)
     cpdef unsigned long long token_keystream(
-        self, unsigned long long mac, unsigned long long at
+        self, unsigned long long mac, unsigned long long block
     ) except? 0
     @cython.locals(made=SipHash)
     cpdef bytes local_to_tag(self, Message request)

@@ -36,13 +36,13 @@ if not cython.compiled:
 # When compiled, a literal of more than 31 bits would be a slow Python integer.
 LOW_32_BITS = 0xFFFFFFFF
 # Domain separation bits, placed above the length fields; a branch MAC has none of them.
-ROUTE_COOKIE = 1 << 62
-FLOW = 1 << 62 | 1 << 61
-NAMES = 2 << 62 | 1 << 61
-NAMES_KEY = 3 << 62 | 1 << 61
-OWN_TAG = 2 << 62
-OWN_BRANCH = 3 << 62
-COOKIE = BRANCH_COOKIE
+MAC_DOMAIN_ROUTE_COOKIE = 1 << 62
+MAC_DOMAIN_FLOW_TOKEN = 1 << 62 | 1 << 61
+MAC_DOMAIN_TOKEN = 2 << 62 | 1 << 61
+MAC_DOMAIN_KEYSTREAM = 3 << 62 | 1 << 61
+MAC_DOMAIN_TO_TAG = 2 << 62
+MAC_DOMAIN_OWN_BRANCH = 3 << 62
+MAGIC_COOKIE = BRANCH_COOKIE
 _hash = SipHash()
 
 
@@ -104,15 +104,17 @@ class Signer:
             made.add_bytes(path)
         return made.finalize() & LOW_32_BITS
 
-    def make_via_branch(self, request: Message, origin: bytes, loop: int, aim: int) -> bytes:
+    def make_via_branch(
+        self, request: Message, origin: bytes, loop_hash: int, target_hash: int
+    ) -> bytes:
         """Return the signed Via branch parameter with which `request` is forwarded.
 
-        `origin` identifies the source host, `loop` is the result of `loop_hash` and `aim` that of
-        `target_hash`. Every worker and node computes the same branch for the same input, and ACK
-        and CANCEL get the same branch as their INVITE.
+        `origin` identifies the source host, `loop_hash` is the result of `loop_hash` and
+        `target_hash` that of `target_hash`. Every worker and node computes the same branch for the
+        same input, and ACK and CANCEL get the same branch as their INVITE.
         """
-        suffix = loop << 32 | aim
-        return _format_branch(self._mac(request.branch, origin, request, suffix), suffix)
+        suffix = loop_hash << 32 | target_hash
+        return _format_branch(self._branch_mac(request.branch, origin, request, suffix), suffix)
 
     def verify_via_branch(
         self, branch: bytes, next_branch: bytes, origin: bytes, response: Message
@@ -128,9 +130,11 @@ class Signer:
             suffix = int(branch[23:], 16)
         except (ValueError, OverflowError):  # when compiled, a minus sign raises OverflowError
             return False
-        return matches_hex16(branch, len(COOKIE), self._mac(next_branch, origin, response, suffix))
+        return matches_hex16(
+            branch, len(MAGIC_COOKIE), self._branch_mac(next_branch, origin, response, suffix)
+        )
 
-    def _mac(self, branch: bytes, origin: bytes, message: Message, suffix: int) -> int:
+    def _branch_mac(self, branch: bytes, origin: bytes, message: Message, suffix: int) -> int:
         made = _hash
         made.reset_with_key(self.key0, self.key1, False)
         made.add_number(message.cseq | len(branch) << 32 | len(origin) << 56)  # an IP address
@@ -141,61 +145,63 @@ class Signer:
         return made.finalize()
 
     def route_cookie(self, call_id: bytes, caller_tag: bytes, did: bytes = b"") -> bytes:
-        """Return the Record-Route cookie that lets only the dialog's parties use the route.
+        """Return the signature (cookie) that this server puts into its Record-Route for a dialog.
 
-        The cookie also authenticates the dialog ID `did`.
+        It proves that an in-dialog request belongs to a call routed here, and authenticates the
+        dialog ID `did`.
         """
-        return _hex16(self._cookie(call_id, caller_tag, did))
+        return _hex16(self._route_cookie_mac(call_id, caller_tag, did))
 
     def verify_route_cookie(
         self, data: bytes, at: int, call_id: bytes, caller_tag: bytes, did: bytes
     ) -> bool:
         """Return True if the sixteen characters at offset `at` are the dialog's Route cookie."""
-        return matches_hex16(data, at, self._cookie(call_id, caller_tag, did))
+        return matches_hex16(data, at, self._route_cookie_mac(call_id, caller_tag, did))
 
-    def _cookie(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:
+    def _route_cookie_mac(self, call_id: bytes, caller_tag: bytes, did: bytes) -> int:
         made = _hash
         made.reset_with_key(self.key0, self.key1, False)
-        made.add_number(ROUTE_COOKIE | len(call_id) | len(caller_tag) << 24)
+        made.add_number(MAC_DOMAIN_ROUTE_COOKIE | len(call_id) | len(caller_tag) << 24)
         made.add_bytes(call_id)
         made.add_bytes(caller_tag)
         if did:
             made.add_bytes(did)
         return made.finalize()
 
-    def flow_token_mac(self, call_id: bytes, host: bytes, port: int, reach: bytes) -> int:
+    def flow_token_mac(self, call_id: bytes, host: bytes, port: int, real_address: bytes) -> int:
         """Return the MAC that signs a flow token.
 
-        It binds a Contact's host and port to the party's real address `reach`, for one Call-ID.
+        It binds a Contact's host and port to the party's real address `real_address`, for one
+        Call-ID.
         """
         made = _hash
         made.reset_with_key(self.key0, self.key1, False)
-        made.add_number(FLOW | port | len(call_id) << 16 | len(host) << 40)
+        made.add_number(MAC_DOMAIN_FLOW_TOKEN | port | len(call_id) << 16 | len(host) << 40)
         made.add_bytes(call_id)
         made.add_bytes(host)
-        made.add_bytes(reach)
+        made.add_bytes(real_address)
         return made.finalize()
 
-    def token_mac(self, call_id: bytes, names: bytes) -> int:
+    def token_mac(self, call_id: bytes, plaintext: bytes) -> int:
         """Return the MAC that authenticates the plaintext of an encrypted token for one Call-ID.
 
         The keystream that encrypts the token is derived from this MAC.
         """
         made = _hash
         made.reset_with_key(self.key0, self.key1, False)
-        made.add_number(NAMES | len(call_id) | len(names) << 24)
+        made.add_number(MAC_DOMAIN_TOKEN | len(call_id) | len(plaintext) << 24)
         made.add_bytes(call_id)
-        made.add_bytes(names)
+        made.add_bytes(plaintext)
         return made.finalize()
 
-    def token_keystream(self, mac: int, at: int) -> int:
+    def token_keystream(self, mac: int, block: int) -> int:
         """Return eight bytes of the keystream that encrypts a token, as an integer.
 
-        The keystream is derived from the token's MAC. `at` selects the block within it.
+        The keystream is derived from the token's MAC. `block` selects the block within it.
         """
         made = _hash
         made.reset_with_key(self.key0, self.key1, False)
-        made.add_number(NAMES_KEY | at)
+        made.add_number(MAC_DOMAIN_KEYSTREAM | block)
         made.add_number(mac)
         return made.finalize()
 
@@ -208,11 +214,11 @@ class Signer:
         made = _hash
         if request.data[request.start] != ord("I") and request.data[request.start] != ord("A"):
             made.reset_with_key(self.hash_key0, self.hash_key1, True)
-            made.add_number(OWN_TAG | len(request.call_id))
+            made.add_number(MAC_DOMAIN_TO_TAG | len(request.call_id))
             made.add_bytes(request.call_id)
             return _hex16(made.finalize())
         made.reset_with_key(self.key0, self.key1, False)
-        made.add_number(OWN_TAG | len(request.call_id) | len(request.from_tag) << 24)
+        made.add_number(MAC_DOMAIN_TO_TAG | len(request.call_id) | len(request.from_tag) << 24)
         made.add_bytes(request.call_id)
         made.add_bytes(request.from_tag)
         made.add_bytes(request.branch)
@@ -224,4 +230,4 @@ class Signer:
         It is derived from `request`, a string that identifies the request. A request that is resent
         after a crash thus looks like a retransmission.
         """
-        return COOKIE + _hex16(siphash(self.key0, self.key1, OWN_BRANCH, request))
+        return MAGIC_COOKIE + _hex16(siphash(self.key0, self.key1, MAC_DOMAIN_OWN_BRANCH, request))

@@ -4,7 +4,7 @@ cimport cython
 from libc.string cimport memcpy
 from proxy.sip.grammar cimport word_at
 
-cdef unsigned long long SIP0, SIP1, SIP2, SIP3
+cdef unsigned long long SIPHASH_INIT_0, SIPHASH_INIT_1, SIPHASH_INIT_2, SIPHASH_INIT_3
 
 cdef inline unsigned long long _last_word(
     const unsigned char *p, Py_ssize_t start, Py_ssize_t size
@@ -48,7 +48,7 @@ cdef class SipHash:
     cdef bint lean
     @cython.locals(v="unsigned long long *")
     cdef int reset_with_key(
-        self, unsigned long long key0, unsigned long long key1, bint lean
+        self, unsigned long long key0, unsigned long long key1, bint fewer_rounds
     ) noexcept
     cdef int add_number(self, unsigned long long number) noexcept
     @cython.locals(v="unsigned long long[4]", state="unsigned long long *",

@@ -46,10 +46,10 @@ if not cython.compiled:
 
 
 # When compiled, a literal of more than 31 bits would be a Python integer.
-SIP0 = 0x736F6D6570736575
-SIP1 = 0x646F72616E646F6D
-SIP2 = 0x6C7967656E657261
-SIP3 = 0x7465646279746573
+SIPHASH_INIT_0 = 0x736F6D6570736575
+SIPHASH_INIT_1 = 0x646F72616E646F6D
+SIPHASH_INIT_2 = 0x6C7967656E657261
+SIPHASH_INIT_3 = 0x7465646279746573
 
 
 class SipHash:
@@ -60,14 +60,16 @@ class SipHash:
             self.state = [0, 0, 0, 0]
         self.reset_with_key(0, 0, False)
 
-    def reset_with_key(self, key0: int, key1: int, lean: bool) -> int:
-        """Start a new hash: SipHash-2-4, or with `lean` the faster 1-3, which is not for MACs."""
+    def reset_with_key(self, key0: int, key1: int, fewer_rounds: bool) -> int:
+        """Start a new hash: SipHash-2-4, or with `fewer_rounds` the faster 1-3, which is not for
+        MACs.
+        """
         v = self.state
-        v[0] = key0 ^ SIP0
-        v[1] = key1 ^ SIP1
-        v[2] = key0 ^ SIP2
-        v[3] = key1 ^ SIP3
-        self.lean = lean
+        v[0] = key0 ^ SIPHASH_INIT_0
+        v[1] = key1 ^ SIPHASH_INIT_1
+        v[2] = key0 ^ SIPHASH_INIT_2
+        v[3] = key1 ^ SIPHASH_INIT_3
+        self.lean = fewer_rounds
         return 0
 
     def add_number(self, number: int) -> int:

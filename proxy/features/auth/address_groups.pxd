@@ -3,7 +3,7 @@ from proxy.core.hooks cimport Feature
 from proxy.core.request cimport ServerRequest
 from proxy.sip.address cimport Address
 
-cdef tuple _TRANSPORTS
+cdef tuple _TRANSPORT_NAMES
 
 cdef class AddressGroups(Feature):
     cdef readonly list entries, errors
@@ -15,7 +15,7 @@ cdef class AddressGroups(Feature):
     @cython.locals(raw=bytes, at=int, index=int, number="unsigned int")
     cpdef list entries_for_host(self, Address address)
     @cython.locals(found=list, networks=dict, other=int, mask=int)
-    cdef list _entries_for_number(self, int version, object number, int bits)
+    cdef list _entries_for_ip_integer(self, int version, object number, int bits)
 
 cdef object _first_match(list entries, object group, object port, str proto, str pattern)
 cdef Py_ssize_t _first_group(list entries, object port) except -2

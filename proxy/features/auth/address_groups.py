@@ -19,13 +19,13 @@ from proxy.sip.address import Address
 ANY_GROUP = 0
 ANY_PORT = 0
 ANY_PROTO = "any"
-_PROTOCOLS = frozenset({"any", "udp", "tcp", "tls", "sctp", "ws", "wss"})
-_TRANSPORTS = tuple(name.decode() for name in TRANSPORT_NAMES)
+_VALID_PROTO_VALUES = frozenset({"any", "udp", "tcp", "tls", "sctp", "ws", "wss"})
+_TRANSPORT_NAMES = tuple(name.decode() for name in TRANSPORT_NAMES)
 IPV4_MAPPED = bytes(10) + b"\xff\xff"  # the prefix of RFC 4291 §2.5.5.2
-ROWS_PER_STEP = 200  # some milliseconds
-MAX_REPORTED_ROWS = 20  # at most this many invalid rows are reported individually
+ROWS_PER_LOAD_BATCH = 200  # some milliseconds
+MAX_REPORTED_BAD_ROWS = 20  # at most this many invalid rows are reported individually
 
-Row = Sequence[bytes | None]
+DatabaseRow = Sequence[bytes | None]
 
 
 class AddressRow(NamedTuple):
@@ -54,7 +54,7 @@ class AddressGroups(Feature):
         """Return True if the address is in any group."""
         return self.group_of(address) >= 0
 
-    def replace_entries(self, rows: Iterable[Row]) -> None:
+    def replace_entries(self, rows: Iterable[DatabaseRow]) -> None:
         """Replace all entries with `rows`, counting and skipping invalid rows.
 
         The columns are grp, ip, mask, port, proto, pattern and context_info.
@@ -62,20 +62,23 @@ class AddressGroups(Feature):
         for _ in self.replace_rules_in_steps(rows):
             pass
 
-    def replace_rules_in_steps(self, rows: Iterable[Row]) -> Iterator[None]:
-        """Replace all entries incrementally; the old entries apply until the last step."""
+    def replace_rules_in_steps(self, rows: Iterable[DatabaseRow]) -> Iterator[None]:
+        """Replace all entries with `rows`, as a generator that yields after each batch of rows.
+
+        The old entries apply until the generator ends.
+        """
         prefixes: dict[tuple[int, int], dict[int, list[AddressRow]]] = {}
         entries: list[AddressRow] = []
         bad = 0
         mistakes: list[str] = []
         for place, row in enumerate(rows):
-            if place % ROWS_PER_STEP == ROWS_PER_STEP - 1:
+            if place % ROWS_PER_LOAD_BATCH == ROWS_PER_LOAD_BATCH - 1:
                 yield
             try:
                 entry, version, number = parse_address_row(row)
             except ValueError as error:
                 bad += 1
-                if len(mistakes) < MAX_REPORTED_ROWS:
+                if len(mistakes) < MAX_REPORTED_BAD_ROWS:
                     mistakes.append(str(error))
                 continue
             entries.append(entry)
@@ -91,11 +94,11 @@ class AddressGroups(Feature):
         self, group: int, ip: str, port: int = ANY_PORT, proto: str = ANY_PROTO, pattern: str = ""
     ) -> AddressRow | None:
         """Return the group's entry that matches an address, or None. Group or port 0 means any."""
-        return _first_match(self._entries_for_text(ip), group, port, proto, pattern)
+        return _first_match(self._entries_for_ip_string(ip), group, port, proto, pattern)
 
     def find_source_entry(self, group: int, source: Address, pattern: str) -> AddressRow | None:
         """Return the group's entry that matches a source's host, port and transport, or None."""
-        entries, proto = self.entries_for_host(source), _TRANSPORTS[source.transport]
+        entries, proto = self.entries_for_host(source), _TRANSPORT_NAMES[source.transport]
         return _first_match(entries, group, source.port, proto, pattern)
 
     def group_of(self, address: Address) -> int:
@@ -109,23 +112,23 @@ class AddressGroups(Feature):
         raw, at = address.sockaddr, 4
         if address.is_v6:
             if raw[8:20] != IPV4_MAPPED:
-                return self._entries_for_number(6, int.from_bytes(raw[8:24], "big"), 128)
+                return self._entries_for_ip_integer(6, int.from_bytes(raw[8:24], "big"), 128)
             at = 20
         number = 0
         for index in range(at, at + 4):
             number = number << 8 | raw[index]
-        return self._entries_for_number(4, number, 32)
+        return self._entries_for_ip_integer(4, number, 32)
 
-    def _entries_for_text(self, ip: str) -> list[AddressRow]:
+    def _entries_for_ip_string(self, ip: str) -> list[AddressRow]:
         if not self._prefixes:
             return []
         try:
             version, number, bits = _parse_ip(ip)
         except ValueError:
             return []
-        return self._entries_for_number(version, number, bits)
+        return self._entries_for_ip_integer(version, number, bits)
 
-    def _entries_for_number(self, version: int, number: int, bits: int) -> list[AddressRow]:
+    def _entries_for_ip_integer(self, version: int, number: int, bits: int) -> list[AddressRow]:
         found: list[AddressRow] = []
         for other, mask, networks in self._prefixes:
             if other == version:
@@ -164,7 +167,7 @@ def _parse_ip(text: str) -> tuple[int, int, int]:
     return address.version, int(address), address.max_prefixlen
 
 
-def parse_address_row(row: Row) -> tuple[AddressRow, int, int]:
+def parse_address_row(row: DatabaseRow) -> tuple[AddressRow, int, int]:
     """Parse a table row into (entry, IP version, network number without the host bits).
 
     Raises ValueError with a description if the row is invalid.
@@ -191,9 +194,9 @@ def parse_address_row(row: Row) -> tuple[AddressRow, int, int]:
     group = _parse_int_column(texts[0], 0, "grp", 0xFFFFFFFF)
     port = _parse_int_column(texts[3], 0, "port", 65_535)
     proto = texts[4].lower() or ANY_PROTO
-    if proto not in _PROTOCOLS:
+    if proto not in _VALID_PROTO_VALUES:
         raise ValueError(
-            f"{ip} has an invalid proto {texts[4]!r}: use {', '.join(sorted(_PROTOCOLS))}"
+            f"{ip} has an invalid proto {texts[4]!r}: use {', '.join(sorted(_VALID_PROTO_VALUES))}"
         )
     entry = AddressRow(group, ip, mask, port, proto, texts[5], texts[6])
     return entry, version, number >> (bits - mask)

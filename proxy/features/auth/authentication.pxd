@@ -20,7 +20,7 @@ from proxy.sip.uri cimport Uri, parse_uri, unescape_user, uri_equal
 cdef int AUTH_ACCEPTED, AUTH_CHALLENGES, AUTH_NO_HASH, AUTH_NOT_OWNER, AUTH_REPLAYS, AUTH_STALE
 cdef int AUTH_OTHER_URI
 cdef int AUTH_UNAVAILABLE, AUTH_WRONG, LOCK_TIMEOUTS, NONCES_EVICTED
-cdef int AUTHORIZATION, PROXY_AUTHORIZATION, ACCEPTED, ACCEPTED_WITH_EVICTION, FOUND
+cdef int AUTHORIZATION, PROXY_AUTHORIZATION, ACCEPTED, ACCEPTED_WITH_EVICTION, RESULT_FOUND
 cdef int MAX_AUTH_HEADERS, USER_AGENT
 cdef tuple HASH_BY_ALGORITHM
 
@@ -43,7 +43,7 @@ cdef class Authentication(Feature):
     cdef readonly tuple offered_algorithms
 
     cpdef bint serves_realm(self, bytes realm) except -1
-    @cython.locals(index=int, given=Credentials, made_ms="long long")
+    @cython.locals(index=int, credentials=Credentials, made_ms="long long")
     cpdef bint is_challenge_response(
         self, Message request, Address source, long long now_ms) except -1
     @cython.locals(domains=Domains)
@@ -54,23 +54,25 @@ cdef class Authentication(Feature):
         self, ServerRequest request, int header, bytes realm, Uri uri
     )
     cpdef bytes realm_for_request(self, ServerRequest request, bint www)
-    @cython.locals(message=Message, best=Credentials, given=Credentials, rank=Py_ssize_t,
+    @cython.locals(message=Message, best=Credentials, credentials=Credentials, rank=Py_ssize_t,
                    place=Py_ssize_t, index=int, count=int, algorithms=tuple)
     cpdef Credentials _credentials_for_realm(self, ServerRequest request, int header, bytes realm)
     @cython.locals(lines=bytes, name=bytes, nonce=bytes, offered=tuple, algorithm=int)
-    cpdef challenge(self, ServerRequest request, bint www, bytes realm, bint stale, int below=*)
+    cpdef challenge(self, ServerRequest request, bint www, bytes realm, bint stale,
+        int weaker_than=*)
     @cython.locals(asked=bytes)
-    cpdef bint is_acceptable_digest(self, ServerRequest request, Credentials given) except *
+    cpdef bint is_acceptable_digest(self, ServerRequest request, Credentials credentials) except *
     @cython.locals(kind=int, record=bytes, method=bytes, body=bytes, right=bint)
     cpdef bint verify_response(
-        self, ServerRequest request, Credentials given, CachedResult answer) except *
+        self, ServerRequest request, Credentials credentials, CachedResult cached_result) except *
     @cython.locals(twin="unsigned long long", worker=WorkerContext, verdict=int)
     cpdef int record_nonce_use(
-        self, ServerRequest request, Credentials given, long long issued_ms) except -2
-    cpdef long long nonce_issued_ms(self, Credentials given, bytes realm, bytes source) except? 0
+        self, ServerRequest request, Credentials credentials, long long issued_ms) except -2
+    cpdef long long nonce_issued_ms(self, Credentials credentials, bytes realm,
+        bytes source) except? 0
     cpdef SubscriberQuery subscriber_query(self, bytes name, bytes realm, bytes domain,
                                       bytes full_name=*)
-    @cython.locals(message=Message, index=int, given=Credentials)
+    @cython.locals(message=Message, index=int, credentials=Credentials)
     cpdef consume_credentials(self, ServerRequest request, bytes realm)
     cpdef bint _is_in_user_realm(self, ServerRequest request, User user, Uri uri) except *
     cpdef bint is_uri_of_user(self, ServerRequest request, User user, Uri uri) except *

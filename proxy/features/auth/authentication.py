@@ -19,7 +19,7 @@ from proxy.dialog.rejection_sources import DATABASE, OTHER_USER, PASSWORD
 from proxy.errors import BadMessage, LockTimeout
 from proxy.features.auth.nonce import DigestNonceIssuer, nonce_serial
 from proxy.features.auth.policy_password import subscriber_with_password
-from proxy.features.auth.result_cache import FOUND, CachedResult
+from proxy.features.auth.result_cache import RESULT_FOUND, CachedResult
 from proxy.features.auth.subscriber import get_ha1, has_ha1
 from proxy.features.auth.user_lookup import UserLookup
 from proxy.features.auth.user_queries import AliasQuery, SubscriberQuery, UrisQuery
@@ -47,7 +47,7 @@ from proxy.sip.header_ids import AUTHORIZATION, PROXY_AUTHORIZATION, USER_AGENT
 from proxy.sip.message import Message
 from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user, uri_equal
 
-RETRY_AFTER = b"Retry-After: 5\r\n"
+RETRY_AFTER_HEADER = b"Retry-After: 5\r\n"
 MAX_AUTH_HEADERS = bounds.MAX_AUTH_HEADERS
 # baresip before 3.12 (Debian 12 has 1.0) and PJSIP before 2.11, by their User-Agent.
 MD5_ONLY_USER_AGENTS = re.compile(
@@ -111,11 +111,11 @@ class Authentication(Feature):
         The realm is taken from the credentials, because the nonce is valid only for its realm.
         """
         index = request.first_header_index(AUTHORIZATION)
-        given = parse_credentials(request.value(index)) if index >= 0 else None
-        if given is None:
+        credentials = parse_credentials(request.value(index)) if index >= 0 else None
+        if credentials is None:
             return False
         made_ms = self.nonces.verified_issue_time_ms(
-            given.nonce, given.realm, given.algorithm, source.host
+            credentials.nonce, credentials.realm, credentials.algorithm, source.host
         )
         return made_ms > 0 and bool(self.nonces.is_fresh(made_ms, now_ms))
 
@@ -148,11 +148,11 @@ class Authentication(Feature):
         return found
 
     def _is_legacy_realm(self, request: ServerRequest, uri: Uri, realm: bytes) -> bool:
-        """Return True if the URI's host is an alias of `realm` that sipherd 0.1.0 used as a realm
-        itself.
+        """Return True if the URI's host is a domain alias that sipherd 0.1.0 used in place of
+        `realm`.
 
-        Users who registered at a local IP address have HA1 values with that address as the realm.
-        No other host is accepted, because a user belongs to the realm of their credentials.
+        Users who registered at a local IP address then have HA1 values with that address as the
+        realm. No other host is accepted, because a user belongs to the realm of their credentials.
         """
         if self.rules.realm or uri.host not in request.worker.identity.domains.domain_by_host:
             return False
@@ -180,22 +180,22 @@ class Authentication(Feature):
             count += 1
             if count > MAX_AUTH_HEADERS:
                 raise BadMessage("Too many credentials")
-            given = parse_credentials(message.value(index))
-            if given is not None and given.realm == realm:
+            credentials = parse_credentials(message.value(index))
+            if credentials is not None and credentials.realm == realm:
                 for place in range(rank):
-                    if algorithms[place] == given.algorithm:
-                        best = given
+                    if algorithms[place] == credentials.algorithm:
+                        best = credentials
                         rank = place
                         break
             index = message.next_header_index(index)
         return best
 
     def challenge(
-        self, request: ServerRequest, www: bool, realm: bytes, stale: bool, below: int = 0
+        self, request: ServerRequest, www: bool, realm: bytes, stale: bool, weaker_than: int = 0
     ) -> None:
         """Reply 401 or 407 with one challenge per algorithm, strongest first (RFC 8760).
 
-        If `below` is set, only weaker algorithms than that one are offered.
+        If `weaker_than` is set, only weaker algorithms than that one are offered.
         """
         name = b"WWW-Authenticate: " if www else b"Proxy-Authenticate: "
         lines = b""
@@ -203,7 +203,7 @@ class Authentication(Feature):
         if len(offered) > 1 and MD5 in offered and _supports_only_md5(request.message):
             offered = (MD5,)
         for algorithm in offered:
-            if below and HASH_BY_ALGORITHM[algorithm] >= HASH_BY_ALGORITHM[below]:
+            if weaker_than and HASH_BY_ALGORITHM[algorithm] >= HASH_BY_ALGORITHM[weaker_than]:
                 continue
             nonce = self.nonces.generate(
                 request.worker.wall_ms, realm, algorithm, request.source.host
@@ -232,7 +232,7 @@ class Authentication(Feature):
         )
 
     def rechallenge(
-        self, request: ServerRequest, given: Credentials, www: bool, realm: bytes
+        self, request: ServerRequest, credentials: Credentials, www: bool, realm: bytes
     ) -> None:
         """Challenge again after a failure, with weaker algorithms if there are any.
 
@@ -242,44 +242,46 @@ class Authentication(Feature):
         weaker = [
             each
             for each in self.offered_algorithms
-            if HASH_BY_ALGORITHM[each] < HASH_BY_ALGORITHM[given.algorithm]
+            if HASH_BY_ALGORITHM[each] < HASH_BY_ALGORITHM[credentials.algorithm]
         ]
         if weaker:
-            self.challenge(request, www, given.realm, True, given.algorithm)
+            self.challenge(request, www, credentials.realm, True, credentials.algorithm)
             return
         uri = _claimed_uri(request, www)
-        again = given.realm == realm != uri.host and self._is_legacy_realm(request, uri, realm)
+        again = credentials.realm == realm != uri.host and self._is_legacy_realm(
+            request, uri, realm
+        )
         self.challenge(request, www, uri.host if again else realm, again)
 
     # -- authentication steps -------------------------------------------------------------------
 
-    def is_acceptable_digest(self, request: ServerRequest, given: Credentials) -> bool:
+    def is_acceptable_digest(self, request: ServerRequest, credentials: Credentials) -> bool:
         """Return True if the credentials use an offered qop and match the Request-URI."""
-        if given.qop == 0:
-            if not self.rules.allow_rfc2069 or given.algorithm not in (1, 3, 5):
+        if credentials.qop == 0:
+            if not self.rules.allow_rfc2069 or credentials.algorithm not in (1, 3, 5):
                 return False
-        elif given.qop_text not in self.rules.qops:
+        elif credentials.qop_text not in self.rules.qops:
             return False
         asked = request.message.request_uri
         if (
             not self.rules.check_uri
-            or given.uri == asked
-            or self._digest_uri_matches(request, given.uri)
+            or credentials.uri == asked
+            or self._digest_uri_matches(request, credentials.uri)
         ):
             return True
         request.worker.counters.add(AUTH_OTHER_URI, 1)
         return False
 
-    def _digest_uri_matches(self, request: ServerRequest, signed: bytes) -> bool:
+    def _digest_uri_matches(self, request: ServerRequest, digest_uri: bytes) -> bool:
         """Return True if the digest `uri` matches the Request-URI, ignoring port and parameters.
 
-        Many phones omit those. The match never permits a callee or registrar that the phone did not
-        intend. With topology hiding, the phone saw a local address instead of the other party's
-        Contact.
+        Many phones omit the port and parameters from the digest. A match never permits a callee or
+        registrar that the phone did not intend. With topology hiding, the digest `uri` is this
+        server's address, which the phone saw in place of the other party's Contact.
         """
         asked = parse_uri(request.message.request_uri)
         try:
-            uri = parse_uri(signed)
+            uri = parse_uri(digest_uri)
         except BadMessage:
             return False
         if request.own_route and request.relaying.hiding is not None:
@@ -294,96 +296,100 @@ class Authentication(Feature):
             and domains.local_domain_for_host(uri.host) == domains.local_domain_for_host(asked.host)
         )
 
-    def nonce_issued_ms(self, given: Credentials, realm: bytes, source: bytes) -> int:
+    def nonce_issued_ms(self, credentials: Credentials, realm: bytes, source: bytes) -> int:
         """Return the time when the credentials' nonce was issued, or 0 if we did not issue it.
 
         All algorithms are tried, because a phone without algorithm support uses the nonce of the
         first challenge with MD5.
         """
-        found = self.nonces.verified_issue_time_ms(given.nonce, realm, given.algorithm, source)
+        found = self.nonces.verified_issue_time_ms(
+            credentials.nonce, realm, credentials.algorithm, source
+        )
         for algorithm in self.rules.algorithms if found == 0 else ():
             found = found or self.nonces.verified_issue_time_ms(
-                given.nonce, realm, algorithm, source
+                credentials.nonce, realm, algorithm, source
             )
         return found
 
     def verify_response(
-        self, request: ServerRequest, given: Credentials, answer: CachedResult
+        self, request: ServerRequest, credentials: Credentials, cached_result: CachedResult
     ) -> bool:
         """Return True if the digest response is correct. Unknown users take the same time."""
-        kind = HASH_BY_ALGORITHM[given.algorithm]
-        record = answer.body if answer.state == FOUND else b""
+        kind = HASH_BY_ALGORITHM[credentials.algorithm]
+        record = cached_result.body if cached_result.state == RESULT_FOUND else b""
         method = request.method.encode()
-        body = request.message.body if given.qop == 2 else b""
-        right = self.verifier.is_response_correct(given, method, body, get_ha1(record, kind))
+        body = request.message.body if credentials.qop == 2 else b""
+        right = self.verifier.is_response_correct(credentials, method, body, get_ha1(record, kind))
         if record and not has_ha1(record, kind):
             request.worker.counters.add(AUTH_NO_HASH, 1)
             return False
-        return right and answer.state == FOUND
+        return right and cached_result.state == RESULT_FOUND
 
-    def _cached_subscriber(self, given: Credentials, domain: bytes) -> CachedResult:
+    def _cached_subscriber(self, credentials: Credentials, domain: bytes) -> CachedResult:
         """Return the cached subscriber lookup result for the user named in the credentials.
 
         The same sequence of queries is tried as in `_authenticate_user`, but only in the cache.
         """
-        question = self.subscriber_query(given.username, given.realm, domain)
+        query = self.subscriber_query(credentials.username, credentials.realm, domain)
         tried = 0
         while True:
-            answer = self.user_lookup.cache.get_result(question.cache_key)
+            answer = self.user_lookup.cache.get_result(query.cache_key)
             tried += 1
-            other = self.next_subscriber_query(given, domain, tried)
-            if other is None or (answer.state == FOUND and not question.full_name):
+            other = self.next_subscriber_query(credentials, domain, tried)
+            if other is None or (answer.state == RESULT_FOUND and not query.full_name):
                 return answer
-            question = other
+            query = other
 
-    def should_refetch_user(self, given: Credentials, domain: bytes) -> bool:
+    def should_refetch_user(self, credentials: Credentials, domain: bytes) -> bool:
         """Return True if a failed authentication should be retried with a fresh database lookup.
 
         The cached entry may be out of date, because the password was changed or the user is new.
         """
-        answer = self._cached_subscriber(given, domain)
+        answer = self._cached_subscriber(credentials, domain)
         return not self._has_only_weaker_ha1(
-            answer, given
+            answer, credentials
         ) and self.user_lookup.allow_early_refresh(answer)
 
-    def _has_only_weaker_ha1(self, answer: CachedResult, given: Credentials) -> bool:
+    def _has_only_weaker_ha1(self, cached_result: CachedResult, credentials: Credentials) -> bool:
         """Return True if the user has no HA1 for the algorithm tried, but one for a weaker one."""
-        tried = HASH_BY_ALGORITHM[given.algorithm]
-        if answer.state != FOUND or has_ha1(answer.body, tried):
+        tried = HASH_BY_ALGORITHM[credentials.algorithm]
+        if cached_result.state != RESULT_FOUND or has_ha1(cached_result.body, tried):
             return False
         kinds = [HASH_BY_ALGORITHM[each] for each in self.offered_algorithms]
-        return any(kind < tried and has_ha1(answer.body, kind) for kind in kinds)
+        return any(kind < tried and has_ha1(cached_result.body, kind) for kind in kinds)
 
     def report_auth_failure(
-        self, request: ServerRequest, given: Credentials, answer: CachedResult
+        self, request: ServerRequest, credentials: Credentials, cached_result: CachedResult
     ) -> None:
         """Log a failed authentication and count it towards a ban.
 
         See docs/authentication.md#brute-force-protection.
         """
         request.refuser = PASSWORD
-        if not self._has_only_weaker_ha1(answer, given):
+        if not self._has_only_weaker_ha1(cached_result, credentials):
             bans = request.worker.features[PolicyServices].bans
             if bans is not None:
                 bans.count_wrong_password(request.source.host.decode())
             request.worker.log.warning(
                 "login refused",
                 source=request.source.host,
-                user=given.username,
-                realm=given.realm,
-                reason="wrong password" if answer.state == FOUND else "no such user",
+                user=credentials.username,
+                realm=credentials.realm,
+                reason="wrong password" if cached_result.state == RESULT_FOUND else "no such user",
             )
 
-    def record_nonce_use(self, request: ServerRequest, given: Credentials, issued_ms: int) -> int:
+    def record_nonce_use(
+        self, request: ServerRequest, credentials: Credentials, issued_ms: int
+    ) -> int:
         """Record one use of a nonce. Return 1 if accepted, 0 for a replay, -1 on lock timeout."""
         worker = request.worker
-        if not self.nonces.is_tracked_locally(given.nonce):
+        if not self.nonces.is_tracked_locally(credentials.nonce):
             return 0  # the issuing node is unreachable, or the phone has a new connection
         twin = self.nonces.retransmission_hash(request.message.data, request.source.hostport)
-        nc = given.nc if given.nc else 1
+        nc = credentials.nc if credentials.nc else 1
         try:
             verdict = self.used_nonces.record_use(
-                nonce_serial(given.nonce), issued_ms, nc, twin, worker.wall
+                nonce_serial(credentials.nonce), issued_ms, nc, twin, worker.wall
             )
         except LockTimeout:
             worker.counters.add(LOCK_TIMEOUTS, 1)
@@ -393,15 +399,16 @@ class Authentication(Feature):
         return 1 if verdict in (ACCEPTED, ACCEPTED_WITH_EVICTION) else 0
 
     def next_subscriber_query(
-        self, given: Credentials, domain: bytes, tried: int
+        self, credentials: Credentials, domain: bytes, tried: int
     ) -> SubscriberQuery | None:
-        """Return the next query for finding a user after `tried` queries found none; None if none
-        is left.
+        """Return the next database query to try for the user in the credentials; None if none is
+        left.
 
-        When several domains share a realm, each may have its own users. A username may also include
-        the domain, which some phones include in the HA1 and others do not.
+        `tried` is the number of queries that have found no user so far. Several may be needed:
+        domains that share a realm may each have their own users, and a username may include the
+        domain, which some phones include in the HA1 and others do not.
         """
-        name, realm = given.username, given.realm
+        name, realm = credentials.username, credentials.realm
         if tried == 1 and domain != realm:
             return self.subscriber_query(name, realm, realm)
         user, at, named = name.rpartition(b"@")
@@ -429,8 +436,8 @@ class Authentication(Feature):
         for header in (AUTHORIZATION, PROXY_AUTHORIZATION):
             index = message.first_header_index(header)
             while index >= 0:
-                given = parse_credentials(message.value(index))
-                if given is not None and given.realm == realm:
+                credentials = parse_credentials(message.value(index))
+                if credentials is not None and credentials.realm == realm:
                     request.relaying.header_changes().set_line_value(index, None)
                 index = message.next_header_index(index)
 
@@ -453,7 +460,7 @@ class Authentication(Feature):
         The result is None if a database lookup failed.
         """
         alias = await self.user_lookup.lookup(AliasQuery(unescape_user(uri.user), uri.host))
-        if alias is not None and alias.state == FOUND:
+        if alias is not None and alias.state == RESULT_FOUND:
             name, _, domain = alias.body.partition(b"\0")
             # With `use_domain`, the realm may be the domain of another user with the same name.
             same = domain == user.domain or (domain == user.realm and not self.rules.use_domain)
@@ -522,14 +529,14 @@ async def authorize(
     domain = realm or b""  # a realm named by the policy is also the domain of its users
     realm = realm or auth.realm_for_uri(request, uri)
     header = AUTHORIZATION if www else PROXY_AUTHORIZATION
-    given = auth.find_credentials(request, header, realm, uri)
-    if given is None or not auth.is_acceptable_digest(request, given):
+    credentials = auth.find_credentials(request, header, realm, uri)
+    if credentials is None or not auth.is_acceptable_digest(request, credentials):
         _challenge_or_reject(
             request, auth, www, realm, uri, own and not domain and request.method == "REGISTER"
         )
         return None
-    asked_in, realm = realm, given.realm
-    issued_ms = auth.nonce_issued_ms(given, realm, request.source.host)
+    asked_in, realm = realm, credentials.realm
+    issued_ms = auth.nonce_issued_ms(credentials, realm, request.source.host)
     if issued_ms == 0:
         auth.challenge(request, www, realm, False)
         return None
@@ -540,15 +547,15 @@ async def authorize(
         return None
     domain = domain or auth.subscriber_domain_for_uri(request, uri, realm)
     if password is None:
-        user = await _verify_stored_password(request, auth, given, domain)
+        user = await _verify_stored_password(request, auth, credentials, domain)
     else:
-        user = _verify_policy_password(request, auth, given, domain, password)
+        user = _verify_policy_password(request, auth, credentials, domain, password)
     if user is None:
         if not _is_request_handled(request):
             worker.counters.add(AUTH_WRONG, 1)
-            auth.rechallenge(request, given, www, asked_in)
+            auth.rechallenge(request, credentials, www, asked_in)
         return None
-    used = 1 if request.is_resumed else auth.record_nonce_use(request, given, issued_ms)
+    used = 1 if request.is_resumed else auth.record_nonce_use(request, credentials, issued_ms)
     if used < 0:
         _reply_auth_unavailable(request)
         return None
@@ -572,55 +579,63 @@ def _is_request_handled(request: ServerRequest) -> bool:
 
 
 async def _verify_stored_password(
-    request: ServerRequest, auth: Authentication, given: Credentials, domain: bytes
+    request: ServerRequest, auth: Authentication, credentials: Credentials, domain: bytes
 ) -> User | None:
     """Return the subscriber whose password matches the credentials; else report the failure."""
-    user = await _authenticate_user(request, auth, given, domain, False)
+    user = await _authenticate_user(request, auth, credentials, domain, False)
     if user is not None or _is_request_handled(request):
         return user
-    if auth.should_refetch_user(given, domain):
-        user = await _authenticate_user(request, auth, given, domain, True)
+    if auth.should_refetch_user(credentials, domain):
+        user = await _authenticate_user(request, auth, credentials, domain, True)
     if user is None and not _is_request_handled(request):
-        auth.report_auth_failure(request, given, auth._cached_subscriber(given, domain))
+        auth.report_auth_failure(request, credentials, auth._cached_subscriber(credentials, domain))
     return user
 
 
 def _verify_policy_password(
-    request: ServerRequest, auth: Authentication, given: Credentials, domain: bytes, password: bytes
+    request: ServerRequest,
+    auth: Authentication,
+    credentials: Credentials,
+    domain: bytes,
+    password: bytes,
 ) -> User | None:
     """Return the user of the credentials if they match `password`; else report the failure."""
-    subscriber = subscriber_with_password(given.username, given.realm, password)
-    if auth.verify_response(request, given, subscriber):
-        return User(given.username.removesuffix(b"@" + domain), given.realm, domain)
-    auth.report_auth_failure(request, given, subscriber)
+    subscriber = subscriber_with_password(credentials.username, credentials.realm, password)
+    if auth.verify_response(request, credentials, subscriber):
+        return User(credentials.username.removesuffix(b"@" + domain), credentials.realm, domain)
+    auth.report_auth_failure(request, credentials, subscriber)
     return None
 
 
 async def _authenticate_user(
-    request: ServerRequest, auth: Authentication, given: Credentials, domain: bytes, refresh: bool
+    request: ServerRequest,
+    auth: Authentication,
+    credentials: Credentials,
+    domain: bytes,
+    refresh: bool,
 ) -> User | None:
     """Return the user whose password matches the credentials, or None.
 
     `refresh` bypasses the cache. None is also returned if the database is unavailable (503 is sent)
     or the request was handed to another worker.
     """
-    realm = given.realm
-    question: SubscriberQuery | None = auth.subscriber_query(given.username, realm, domain)
+    realm = credentials.realm
+    query: SubscriberQuery | None = auth.subscriber_query(credentials.username, realm, domain)
     tried = 0
-    while question is not None:
-        answer = None if refresh else auth.user_lookup.get_cached(question)
+    while query is not None:
+        answer = None if refresh else auth.user_lookup.get_cached(query)
         if answer is None:
             if not request.ensure_transaction():
                 return None
-            answer = await auth.user_lookup.lookup(question, refresh)
+            answer = await auth.user_lookup.lookup(query, refresh)
             if answer is None:
                 _reply_auth_unavailable(request)
                 return None
-        if auth.verify_response(request, given, answer):
-            return User(question.username, realm, question.domain)
+        if auth.verify_response(request, credentials, answer):
+            return User(query.username, realm, query.domain)
         tried += 1
-        found = answer.state == FOUND and not question.full_name
-        question = None if found else auth.next_subscriber_query(given, domain, tried)
+        found = answer.state == RESULT_FOUND and not query.full_name
+        query = None if found else auth.next_subscriber_query(credentials, domain, tried)
     return None
 
 
@@ -644,4 +659,4 @@ def _reply_auth_unavailable(request: ServerRequest) -> None:
     """Reply 503 with Retry-After, so that the phone does not treat its password as wrong."""
     request.worker.counters.add(AUTH_UNAVAILABLE, 1)
     request.refuser = DATABASE
-    request.reject(503, RETRY_AFTER)
+    request.reject(503, RETRY_AFTER_HEADER)

@@ -44,7 +44,7 @@ cdef int ACCEPTED = nonce_table.ACCEPTED
 cdef int ACCEPTED_WITH_EVICTION = nonce_table.ACCEPTED_WITH_EVICTION
 cdef int MD5 = digest_algorithms.MD5
 cdef int SHA_256 = digest_algorithms.SHA_256
-cdef int FOUND = result_cache.FOUND
+cdef int FOUND = result_cache.RESULT_FOUND
 cdef int NONCE_BYTES = nonce.NONCE_BYTES
 
 cdef inline bint is_text(Bytes p, int at, int size, const char *text, int length) noexcept:

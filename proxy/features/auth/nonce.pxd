@@ -16,7 +16,7 @@ cdef extern from *:
 
 cdef Py_ssize_t _NONCE_BYTES
 cdef long long _MAX_CLOCK_SKEW_MS
-cdef SipHash _hash
+cdef SipHash _mac_hasher
 
 
 @cython.final
@@ -27,7 +27,7 @@ cdef class DigestNonceIssuer:
     cdef public long long lifetime_ms
     cdef public bint binds_source
     cdef readonly unsigned long long node
-    cdef unsigned long long _count
+    cdef unsigned long long _issued_count
 
     @cython.locals(head=bytes, serial="unsigned long long")
     cpdef bytes generate(self, unsigned long long now_ms, bytes realm, int algorithm, bytes source)
@@ -42,7 +42,7 @@ cdef class DigestNonceIssuer:
     cpdef bint is_fresh(self, long long issued_ms, long long now_ms) except *
     @cython.locals(bound=bytes)
     cdef unsigned long long _mac(
-        self, bytes head, bytes realm, int algorithm, bytes source
+        self, bytes time_and_serial, bytes realm, int algorithm, bytes source
     ) except? 0
 
 

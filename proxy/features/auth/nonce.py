@@ -21,7 +21,7 @@ NONCE_BYTES = 44
 MAX_CLOCK_SKEW_MS = 10_000  # tolerated clock skew between nodes
 _NONCE_BYTES = NONCE_BYTES
 _MAX_CLOCK_SKEW_MS = MAX_CLOCK_SKEW_MS
-_hash = SipHash()
+_mac_hasher = SipHash()
 
 if not cython.compiled:
     from proxy.core.signing.signer import matches_hex16
@@ -52,12 +52,12 @@ class DigestNonceIssuer:
         self.lifetime_ms = lifetime_ms
         self.binds_source = binds_source
         self.node = node  # this node's ID if its nonces can reach other nodes, else 0
-        self._count = 0
+        self._issued_count = 0
 
     def generate(self, now_ms: int, realm: bytes, algorithm: int, source: bytes) -> bytes:
         """Return a new nonce for a realm and algorithm."""
-        self._count += 1
-        serial = siphash(self.key0, self.key1, now_ms, b"%d %d" % (self.origin, self._count))
+        self._issued_count += 1
+        serial = siphash(self.key0, self.key1, now_ms, b"%d %d" % (self.origin, self._issued_count))
         if self.node:
             serial = self.node << 48 | serial >> 16
         head = slice_bytes(hex_digits(now_ms, 16), 4, 16) + hex_digits(serial, 16)
@@ -96,14 +96,14 @@ class DigestNonceIssuer:
         mark = self.key0
         for at in range(0, whole, 16):  # a sixth of the cost of SipHash; the value is never exposed
             mark = folded(mark ^ word_at(p, at), self.key1 ^ word_at(p, at + 8))
-        _hash.reset_with_key(self.key0, self.key1, True)
-        _hash.add_number(mark)
-        _hash.add_bytes(slice_bytes(data, whole, len(data)))
-        _hash.add_bytes(hostport)
-        return _hash.finalize()
+        _mac_hasher.reset_with_key(self.key0, self.key1, True)
+        _mac_hasher.add_number(mark)
+        _mac_hasher.add_bytes(slice_bytes(data, whole, len(data)))
+        _mac_hasher.add_bytes(hostport)
+        return _mac_hasher.finalize()
 
-    def _mac(self, head: bytes, realm: bytes, algorithm: int, source: bytes) -> int:
-        bound = head + b"\0" + realm
+    def _mac(self, time_and_serial: bytes, realm: bytes, algorithm: int, source: bytes) -> int:
+        bound = time_and_serial + b"\0" + realm
         if self.binds_source:
             bound += b"\0" + source
         return siphash(self.key1, self.key0, algorithm, bound)

@@ -5,12 +5,17 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from proxy.features.auth.result_cache import ABSENT, FOUND, CachedResult, make_cached_result
+from proxy.features.auth.result_cache import (
+    RESULT_FOUND,
+    RESULT_NOT_FOUND,
+    CachedResult,
+    make_cached_result,
+)
 from proxy.features.auth.subscriber import pack_ha1s
 from proxy.limits.bounds import PASSWORD_BYTES
 from proxy.sip.digest import compute_all_ha1s
 
-_HA1: Final = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
+_HEX_HA1_PATTERN: Final = re.compile(rb"0x([0-9a-fA-F]{32}|[0-9a-fA-F]{64})")
 Ha1Columns = tuple[bytes | None, bytes | None, bytes | None]
 
 
@@ -18,7 +23,7 @@ def ha1_columns(username: bytes, realm: bytes, password: bytes) -> Ha1Columns:
     """Return the HA1 for each hash function, from a password or from "0x" plus an HA1."""
     if not 0 < len(password) <= PASSWORD_BYTES:
         raise ValueError(f"a password must have 1 to {PASSWORD_BYTES} bytes")
-    if found := _HA1.fullmatch(password):
+    if found := _HEX_HA1_PATTERN.fullmatch(password):
         return (found[1], None, None) if len(found[1]) == 32 else (None, found[1], None)
     return compute_all_ha1s(username, realm, password)
 
@@ -26,5 +31,5 @@ def ha1_columns(username: bytes, realm: bytes, password: bytes) -> Ha1Columns:
 def subscriber_with_password(username: bytes, realm: bytes, password: bytes) -> CachedResult:
     """Return a subscriber lookup result for a password; an empty one is an unknown user."""
     if not password:
-        return make_cached_result(ABSENT, b"", 0)
-    return make_cached_result(FOUND, pack_ha1s(ha1_columns(username, realm, password)), 0)
+        return make_cached_result(RESULT_NOT_FOUND, b"", 0)
+    return make_cached_result(RESULT_FOUND, pack_ha1s(ha1_columns(username, realm, password)), 0)

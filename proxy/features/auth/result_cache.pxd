@@ -3,7 +3,7 @@ cimport cython
 from proxy.shm.answer_table cimport QueryCacheTable
 from proxy.shm.packed cimport get_u32
 
-cdef int _FOUND, _ABSENT, _UNKNOWN, _HEADER_BYTES
+cdef int _RESULT_FOUND, _RESULT_NOT_FOUND, _RESULT_UNKNOWN, _HEADER_BYTES
 cdef long long _QUERY_RETRY_SECONDS
 
 
@@ -13,7 +13,7 @@ cdef class CachedResult:
     cdef readonly long long fetched_at
     cdef readonly long long queried_at
     cdef readonly bytes body
-    cdef readonly unsigned long long stamp
+    cdef readonly unsigned long long record_version
 
 
 @cython.locals(made=CachedResult)
@@ -26,10 +26,10 @@ cdef class UserCache:
     cdef readonly long long negative_ttl
     cdef readonly long long stale_seconds
     cdef long long _negative_count
-    cdef long long _counted_at
+    cdef long long _negatives_counted_at
 
     @cython.locals(payload=bytes, made=CachedResult, p="const unsigned char *")
     cpdef CachedResult get_result(self, bytes key)
-    cpdef bint is_fresh(self, CachedResult answer, long long now) except *
-    cpdef bint needs_refresh(self, CachedResult answer, long long now) except *
-    cpdef bint is_usable_while_db_down(self, CachedResult answer, long long now) except *
+    cpdef bint is_fresh(self, CachedResult cached_result, long long now) except *
+    cpdef bint needs_refresh(self, CachedResult cached_result, long long now) except *
+    cpdef bint is_usable_while_db_down(self, CachedResult cached_result, long long now) except *

@@ -19,12 +19,12 @@ from proxy.shm.answer_table import QueryCacheTable
 if not cython.compiled:
     from proxy.shm.words import get_u32
 
-FOUND = 1
-ABSENT = 2
-UNKNOWN = 3  # queried, no result yet
-_FOUND = FOUND
-_ABSENT = ABSENT
-_UNKNOWN = UNKNOWN
+RESULT_FOUND = 1
+RESULT_NOT_FOUND = 2
+RESULT_UNKNOWN = 3  # queried, no result yet
+_RESULT_FOUND = RESULT_FOUND
+_RESULT_NOT_FOUND = RESULT_NOT_FOUND
+_RESULT_UNKNOWN = RESULT_UNKNOWN
 _HEADER_BYTES = 9
 QUERY_RETRY_SECONDS = 3  # a query without a result is retried after this time
 _QUERY_RETRY_SECONDS = QUERY_RETRY_SECONDS
@@ -37,13 +37,13 @@ COMMIT_ATTEMPTS = 5
 class CachedResult:
     """A snapshot of one cached database result."""
 
-    __slots__ = ("body", "fetched_at", "queried_at", "stamp", "state")
+    __slots__ = ("body", "fetched_at", "queried_at", "record_version", "state")
 
     state: int
     fetched_at: int
     queried_at: int
     body: bytes
-    stamp: int
+    record_version: int
 
 
 def make_cached_result(state: int, body: bytes, now: int) -> CachedResult:
@@ -52,7 +52,7 @@ def make_cached_result(state: int, body: bytes, now: int) -> CachedResult:
     made.state = state
     made.body = body
     made.fetched_at = made.queried_at = now
-    made.stamp = 0
+    made.record_version = 0
     return made
 
 
@@ -67,17 +67,21 @@ class UserCache:
         self.negative_ttl = negative_ttl
         self.stale_seconds = stale_seconds
         self._negative_count = 0
-        self._counted_at = -1
+        self._negatives_counted_at = -1
 
     def get_result(self, key: bytes) -> CachedResult:
-        """Return the cached result for a key; its state is UNKNOWN if there is none."""
+        """Return the cached result for a key; its state is `RESULT_UNKNOWN` if there is none."""
         payload, stamp = self.table.read_with_stamp(key)
         made = CachedResult.__new__(CachedResult)
-        made.stamp = stamp
+        made.record_version = stamp
         made.body = b""
-        made.state = _UNKNOWN
+        made.state = _RESULT_UNKNOWN
         made.fetched_at = made.queried_at = 0
-        if payload is not None and len(payload) >= _HEADER_BYTES and 0 < payload[0] <= _UNKNOWN:
+        if (
+            payload is not None
+            and len(payload) >= _HEADER_BYTES
+            and 0 < payload[0] <= _RESULT_UNKNOWN
+        ):
             p = payload
             made.state = p[0]
             made.fetched_at = get_u32(p, 1)
@@ -85,45 +89,59 @@ class UserCache:
             made.body = payload[_HEADER_BYTES:]
         return made
 
-    def is_fresh(self, answer: CachedResult, now: int) -> bool:
+    def is_fresh(self, cached_result: CachedResult, now: int) -> bool:
         """Return True if a cached result is still within its TTL."""
-        if answer.state == _FOUND:
-            return now < answer.fetched_at + self.ttl
-        return answer.state == _ABSENT and now < answer.fetched_at + self.negative_ttl
+        if cached_result.state == _RESULT_FOUND:
+            return now < cached_result.fetched_at + self.ttl
+        return (
+            cached_result.state == _RESULT_NOT_FOUND
+            and now < cached_result.fetched_at + self.negative_ttl
+        )
 
-    def needs_refresh(self, answer: CachedResult, now: int) -> bool:
+    def needs_refresh(self, cached_result: CachedResult, now: int) -> bool:
         """Return True if a positive result is in the last quarter of its TTL and due a refresh."""
-        if answer.state != _FOUND or now < answer.fetched_at + self.ttl - self.ttl // 4:
+        if (
+            cached_result.state != _RESULT_FOUND
+            or now < cached_result.fetched_at + self.ttl - self.ttl // 4
+        ):
             return False
-        return now >= answer.queried_at + _QUERY_RETRY_SECONDS
+        return now >= cached_result.queried_at + _QUERY_RETRY_SECONDS
 
-    def is_usable_while_db_down(self, answer: CachedResult, now: int) -> bool:
+    def is_usable_while_db_down(self, cached_result: CachedResult, now: int) -> bool:
         """Return True if an expired positive result may be used while the database is down."""
-        return answer.state == _FOUND and now < answer.fetched_at + self.stale_seconds
+        return (
+            cached_result.state == _RESULT_FOUND
+            and now < cached_result.fetched_at + self.stale_seconds
+        )
 
-    def claim_query(self, key: bytes, answer: CachedResult, now: int) -> bool:
+    def claim_query(self, key: bytes, cached_result: CachedResult, now: int) -> bool:
         """Reserve the right to query the database for a key, so that only one process does so.
 
         Return True if this process should send the query, and False if another is already running
         it.
         """
-        is_open = answer.fetched_at < answer.queried_at
-        if now < answer.queried_at + _QUERY_RETRY_SECONDS and (
-            is_open or self.is_fresh(answer, now)
+        is_open = cached_result.fetched_at < cached_result.queried_at
+        if now < cached_result.queried_at + _QUERY_RETRY_SECONDS and (
+            is_open or self.is_fresh(cached_result, now)
         ):
             return False
-        if answer.state != _FOUND and self._is_negative_cache_full(now):
+        if cached_result.state != _RESULT_FOUND and self._is_negative_cache_full(now):
             return True
         try:
             return self._commit(
-                key, answer.stamp, answer.state, answer.fetched_at, now, answer.body
+                key,
+                cached_result.record_version,
+                cached_result.state,
+                cached_result.fetched_at,
+                now,
+                cached_result.body,
             )
         except (TableFull, LockTimeout):
             return True  # the claim is not recorded, so other processes may query too
 
     def store_result(self, key: bytes, state: int, body: bytes, now: int) -> bool:
         """Cache a database result; return False if it could not be stored."""
-        if state != _FOUND and self._is_negative_cache_full(now):
+        if state != _RESULT_FOUND and self._is_negative_cache_full(now):
             self.invalidate(key)
             return False
         try:
@@ -153,19 +171,19 @@ class UserCache:
 
         They are limited because any sender can make up user names.
         """
-        if now != self._counted_at:
-            self._counted_at = now
+        if now != self._negatives_counted_at:
+            self._negatives_counted_at = now
             self._negative_count = self.table.gauge_total
         return self._negative_count * NEGATIVE_LIMIT_DIVISOR >= self.table.capacity
 
     def _commit(
-        self, key: bytes, stamp: int, state: int, fetched: int, asked: int, body: bytes
+        self, key: bytes, stamp: int, state: int, fetched_at: int, queried_at: int, body: bytes
     ) -> bool:
-        head = bytes((state,)) + fetched.to_bytes(4, "little") + asked.to_bytes(4, "little")
-        if state == _FOUND:
-            expires_at = fetched + self.stale_seconds
+        head = bytes((state,)) + fetched_at.to_bytes(4, "little") + queried_at.to_bytes(4, "little")
+        if state == _RESULT_FOUND:
+            expires_at = fetched_at + self.stale_seconds
         else:
-            expires_at = max(fetched + self.negative_ttl, asked + _QUERY_RETRY_SECONDS)
+            expires_at = max(fetched_at + self.negative_ttl, queried_at + _QUERY_RETRY_SECONDS)
             self._negative_count += 1
-        units = 0 if state == _FOUND else 1
+        units = 0 if state == _RESULT_FOUND else 1
         return self.table.commit(key, stamp, head + body, expires_at, units)

@@ -18,7 +18,7 @@ async def authenticate(
     request: ProxyRequest,
     realm: bytes | None = None,
     www: bool | None = None,
-    own: bool = True,
+    must_own_uri: bool = True,
     password: bytes | None = None,
 ) -> User | None:
     """Return the authenticated sender; None if the request was challenged or rejected.
@@ -32,7 +32,7 @@ async def authenticate(
     if request.forwarder is not None:
         return request.forwarder
     as_registrar = request.method == "REGISTER" if www is None else www
-    user = await authorize(request, auth, realm, as_registrar, own, password)
+    user = await authorize(request, auth, realm, as_registrar, must_own_uri, password)
     if user is not None:
         record_account(request, user)
     return user

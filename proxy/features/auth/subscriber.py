@@ -55,14 +55,14 @@ def _decode_ha1(column: bytes | None, size: int) -> bytes | None:
     return raw if len(raw) == size else None
 
 
-def has_ha1(record: bytes, kind: int) -> bool:
-    """Return True if a subscriber record has an HA1 for the hash function `kind`."""
-    return len(record) == _RECORD_BYTES and (record[0] >> kind) & 1 == 1
+def has_ha1(record: bytes, hash_index: int) -> bool:
+    """Return True if a subscriber record has an HA1 for the hash function `hash_index`."""
+    return len(record) == _RECORD_BYTES and (record[0] >> hash_index) & 1 == 1
 
 
-def get_ha1(record: bytes, kind: int) -> bytes:
-    """Return a record's HA1 for the hash function `kind`, or a dummy HA1 if it has none."""
-    if not has_ha1(record, kind):
-        return DUMMY_HA1S[kind]
-    start = 1 if kind == 0 else 17 if kind == 1 else 49
-    return record[start : start + _HA1_SIZES[kind]].hex().encode()
+def get_ha1(record: bytes, hash_index: int) -> bytes:
+    """Return a record's HA1 for the hash function `hash_index`, or a dummy HA1 if it has none."""
+    if not has_ha1(record, hash_index):
+        return DUMMY_HA1S[hash_index]
+    start = 1 if hash_index == 0 else 17 if hash_index == 1 else 49
+    return record[start : start + _HA1_SIZES[hash_index]].hex().encode()

@@ -29,15 +29,15 @@ cdef class UserLookup:
     cdef int refresh_count
 
     @cython.locals(now="long long", answer=CachedResult)
-    cpdef CachedResult get_cached(self, UserQuery question)
-    cpdef _query_if_unclaimed(self, UserQuery question, CachedResult answer)
+    cpdef CachedResult get_cached(self, UserQuery query)
+    cpdef _query_if_unclaimed(self, UserQuery query, CachedResult cached_result)
     cpdef bint _claim_query(self, bytes key) except *
-    cpdef _start_query(self, UserQuery question)
+    cpdef _start_query(self, UserQuery query)
     cpdef on_query_result(self, bytes key, bytes body)
-    cpdef on_query_failed(self, bytes key, int why)
-    cpdef _fail_waiters(self, bytes key, int why)
+    cpdef on_query_failed(self, bytes key, int failure_code)
+    cpdef _fail_waiters(self, bytes key, int failure_code)
     cpdef on_worker_notification(self, bytes notification)
     cpdef bint has_db_responded_recently(self) except *
     cpdef mark_db_down(self)
     cpdef mark_db_up(self)
-    cpdef _resume_waiters(self, bytes key, CachedResult answer)
+    cpdef _resume_waiters(self, bytes key, CachedResult cached_result)

@@ -13,15 +13,15 @@ from typing import Protocol
 from proxy.core.context import WorkerContext
 from proxy.core.pending import TIMED_OUT, Pending, TimedOut
 from proxy.features.auth.result_cache import (
-    ABSENT,
-    FOUND,
     QUERY_RETRY_SECONDS,
-    UNKNOWN,
+    RESULT_FOUND,
+    RESULT_NOT_FOUND,
+    RESULT_UNKNOWN,
     CachedResult,
     UserCache,
     make_cached_result,
 )
-from proxy.features.auth.user_queries import AliasQuery, Field, Rows, UserQuery
+from proxy.features.auth.user_queries import AliasQuery, ColumnValue, ResultRows, UserQuery
 from proxy.limits import bounds
 from proxy.limits.counters import AUTH_FETCH_FAILURES, AUTH_FETCHES, AUTH_WAITS
 from proxy.sip.uri import Uri, escape_user, parse_uri, unescape_user
@@ -39,10 +39,10 @@ class UserQueryResult(Protocol):
     """A query result from the storage process: `status` 0 with rows, or an error status."""
 
     status: int
-    rows: Rows
+    rows: ResultRows
 
 
-SendQuery = Callable[[bytes, list[Field], Pending], None]
+SendQuery = Callable[[bytes, list[ColumnValue], Pending], None]
 NotifyWorkers = Callable[[bytes], None]
 
 
@@ -69,13 +69,13 @@ class PendingUserQuery(Pending):
         key = self.query.cache_key
         if isinstance(result, TimedOut):
             self.user_lookup.on_query_failed(
-                key, QUERY_SLOW if self.user_lookup.has_db_responded_recently() else UNKNOWN
+                key, QUERY_SLOW if self.user_lookup.has_db_responded_recently() else RESULT_UNKNOWN
             )
         elif result.status == QueryStatus.ANSWERED:
             self.user_lookup.on_query_result(key, self.query.encode_result_rows(result.rows))
         elif not was_late:
             self.user_lookup.on_query_failed(
-                key, QUERY_REJECTED if result.status == QueryStatus.FAILED else UNKNOWN
+                key, QUERY_REJECTED if result.status == QueryStatus.FAILED else RESULT_UNKNOWN
             )
 
 
@@ -106,22 +106,22 @@ class UserLookup:
         self.refresh_second = 0  # the second that `refresh_count` counts forced refreshes for
         self.refresh_count = 0
 
-    def get_cached(self, question: UserQuery) -> CachedResult | None:
+    def get_cached(self, query: UserQuery) -> CachedResult | None:
         """Return a usable cached result without waiting, or None if a query is needed."""
         now = self.worker.wall
-        answer = self.cache.get_result(question.cache_key)
+        answer = self.cache.get_result(query.cache_key)
         if self.cache.is_fresh(answer, now):
             if self.cache.needs_refresh(answer, now) and self.worker.now >= self.paused_until:
-                self._query_if_unclaimed(question, answer)
+                self._query_if_unclaimed(query, answer)
             return answer
         if self.is_db_down and self.cache.is_usable_while_db_down(answer, now):
             if self.worker.now >= self.paused_until:
                 self.mark_db_down()  # extend the pause: one background query probes the database
-                self._query_if_unclaimed(question, answer)
+                self._query_if_unclaimed(query, answer)
             return answer
         return None
 
-    def allow_early_refresh(self, answer: CachedResult) -> bool:
+    def allow_early_refresh(self, cached_result: CachedResult) -> bool:
         """Return True if a cached result may be refreshed early, e.g. after a wrong password.
 
         A very recent result is not refreshed, and a running refresh is awaited. Refreshes are
@@ -129,7 +129,11 @@ class UserLookup:
         """
         now = self.worker.wall
         # UNKNOWN: the cache was full
-        heard = answer.queried_at if answer.state == UNKNOWN else answer.fetched_at
+        heard = (
+            cached_result.queried_at
+            if cached_result.state == RESULT_UNKNOWN
+            else cached_result.fetched_at
+        )
         if now < heard + QUERY_RETRY_SECONDS:
             return False
         if now != self.refresh_second:
@@ -138,12 +142,12 @@ class UserLookup:
         self.refresh_count += 1
         return self.refresh_count <= MAX_REFRESH_RATE and not self.is_db_down
 
-    async def lookup(self, question: UserQuery, refresh: bool = False) -> CachedResult | None:
+    async def lookup(self, query: UserQuery, refresh: bool = False) -> CachedResult | None:
         """Return a query's result, waiting if needed; None if uncached and the database is down.
 
         With `refresh`, a cached result that is more than a few seconds old is not accepted.
         """
-        answer = self.get_cached(question)
+        answer = self.get_cached(query)
         is_old = (
             refresh
             and answer is not None
@@ -152,24 +156,22 @@ class UserLookup:
         if answer is not None and not is_old:
             return answer
         if self.worker.now >= self.paused_until:
-            answer = await self.wait_for_result(question)
+            answer = await self.wait_for_result(query)
             if answer is not None:
                 return answer
-        answer, now = self.cache.get_result(question.cache_key), self.worker.wall
+        answer, now = self.cache.get_result(query.cache_key), self.worker.wall
         # Use another worker's result whose notification was lost, or else a stale result.
         known = self.cache.is_fresh(answer, now) or self.cache.is_usable_while_db_down(answer, now)
         return answer if known else None
 
-    async def wait_for_result(
-        self, question: UserQuery, refresh: bool = False
-    ) -> CachedResult | None:
+    async def wait_for_result(self, query: UserQuery, refresh: bool = False) -> CachedResult | None:
         """Wait for the result of a user query, whichever worker runs it; None on failure or
         timeout.
 
-        The querying worker announces the result or the failure. If neither arrives, that worker has
-        crashed, and this one runs the query itself.
+        The worker that runs the query notifies the others of the result or the failure. If no
+        notification arrives, that worker has crashed, and this worker runs the query itself.
         """
-        key = question.cache_key
+        key = query.cache_key
         waiting = self.waiters.get(key)
         if waiting is not None and len(waiting) >= MAX_WAITERS:
             return None
@@ -184,7 +186,7 @@ class UserLookup:
         waiting.append(pending)
         if key not in self.own_query_keys and (refresh or self._claim_query(key)):
             self.own_query_keys.add(key)
-            self._start_query(question)
+            self._start_query(query)
         is_asked = key in self.own_query_keys
         if not is_asked:
             known = self.cache.get_result(key)
@@ -204,18 +206,18 @@ class UserLookup:
             known = self.cache.get_result(key)  # perhaps only the notification was lost
             if self.cache.is_fresh(known, self.worker.wall):
                 return known
-            return await self.wait_for_result(question, True)
+            return await self.wait_for_result(query, True)
         if result is TIMED_OUT and not self.has_db_responded_recently():
             self.mark_db_down()
             # otherwise each worker would wait for its own timeout
-            self.notify_workers(bytes((UNKNOWN,)) + key)
+            self.notify_workers(bytes((RESULT_UNKNOWN,)) + key)
         answer: CachedResult | None = result or None
         return answer
 
-    def _query_if_unclaimed(self, question: UserQuery, answer: CachedResult) -> None:
+    def _query_if_unclaimed(self, query: UserQuery, cached_result: CachedResult) -> None:
         """Start a query unless another process on this node is already running it."""
-        if self.cache.claim_query(question.cache_key, answer, self.worker.wall):
-            self._start_query(question)
+        if self.cache.claim_query(query.cache_key, cached_result, self.worker.wall):
+            self._start_query(query)
 
     def _claim_query(self, key: bytes) -> bool:
         """Reserve the right to query the database for a key; False if another process already
@@ -223,49 +225,47 @@ class UserLookup:
         """
         return self.cache.claim_query(key, self.cache.get_result(key), self.worker.wall)
 
-    def _start_query(self, question: UserQuery) -> None:
+    def _start_query(self, query: UserQuery) -> None:
         """Send a user query to the storage process, even if another worker is running the same
         one.
         """
         self.worker.counters.add(AUTH_FETCHES, 1)
-        self.send_query(
-            question.kind, question.query_parameters(), PendingUserQuery(self, question)
-        )
+        self.send_query(query.kind, query.query_parameters(), PendingUserQuery(self, query))
 
     def on_query_result(self, key: bytes, body: bytes | None) -> None:
         """Cache a query result, resume the waiting requests and notify the other workers."""
         self.mark_db_up()
-        state = ABSENT if body is None else FOUND
+        state = RESULT_NOT_FOUND if body is None else RESULT_FOUND
         self.cache.store_result(key, state, body or b"", self.worker.wall)
         self._resume_waiters(key, make_cached_result(state, body or b"", self.worker.wall))
         self.notify_workers(bytes((state,)) + key)
 
-    def on_query_failed(self, key: bytes, why: int) -> None:
+    def on_query_failed(self, key: bytes, failure_code: int) -> None:
         """Resume the requests that wait for a failed query, and notify the other workers."""
         self.worker.counters.add(AUTH_FETCH_FAILURES, 1)
-        self._fail_waiters(key, why)
-        self.notify_workers(bytes((why,)) + key)
+        self._fail_waiters(key, failure_code)
+        self.notify_workers(bytes((failure_code,)) + key)
 
-    def _fail_waiters(self, key: bytes, why: int) -> None:
+    def _fail_waiters(self, key: bytes, failure_code: int) -> None:
         """Resume the requests that wait for a failed user query, without giving them a result.
 
-        `why` is the code for the cause of the failure.
+        `failure_code` is the code for the cause of the failure.
         """
-        if why == UNKNOWN:
+        if failure_code == RESULT_UNKNOWN:
             self.mark_db_down()
-        elif why == QUERY_REJECTED:
+        elif failure_code == QUERY_REJECTED:
             self.mark_db_up()
         self._resume_waiters(key, None)
 
     def on_worker_notification(self, notification: bytes) -> None:
         """Handle another worker's notification of a query result: a state byte and the key."""
         state, key = notification[0], notification[1:]
-        if state in (UNKNOWN, QUERY_REJECTED, QUERY_SLOW):
+        if state in (RESULT_UNKNOWN, QUERY_REJECTED, QUERY_SLOW):
             self._fail_waiters(key, state)
             return
         self.mark_db_up()
-        if state == ABSENT:
-            self._resume_waiters(key, make_cached_result(ABSENT, b"", self.worker.wall))
+        if state == RESULT_NOT_FOUND:
+            self._resume_waiters(key, make_cached_result(RESULT_NOT_FOUND, b"", self.worker.wall))
         elif key in self.waiters:
             answer = self.cache.get_result(key)
             self._resume_waiters(
@@ -287,11 +287,11 @@ class UserLookup:
         self.paused_until = 0.0
         self.last_result_at = self.worker.now
 
-    def _resume_waiters(self, key: bytes, answer: CachedResult | None) -> None:
+    def _resume_waiters(self, key: bytes, cached_result: CachedResult | None) -> None:
         """Resume all requests that wait for a key."""
         self.own_query_keys.discard(key)
         for pending in self.waiters.pop(key, ()):
-            pending.finish(answer)
+            pending.finish(cached_result)
 
 
 async def resolve_alias(user_lookup: UserLookup, uri: Uri) -> bytes | None:
@@ -299,7 +299,7 @@ async def resolve_alias(user_lookup: UserLookup, uri: Uri) -> bytes | None:
     if not uri.is_sip or not uri.user:
         return None
     found = await user_lookup.lookup(AliasQuery(unescape_user(uri.user), uri.host))
-    if found is None or found.state != FOUND:
+    if found is None or found.state != RESULT_FOUND:
         return None
     name, _, domain = found.body.partition(b"\0")
     raw = b"sip:" + escape_user(name) + b"@" + domain

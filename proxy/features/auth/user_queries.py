@@ -7,17 +7,17 @@ from typing import Final
 from proxy.features.auth import subscriber
 from proxy.registrar.domains import normalize_domain
 
-SUBSCRIBER: Final = b"s"
-ALIAS: Final = b"a"
-URIS: Final = b"u"
+SUBSCRIBER_QUERY_KIND: Final = b"s"
+ALIAS_QUERY_KIND: Final = b"a"
+URIS_QUERY_KIND: Final = b"u"
 
-Field = bytes | None
-Rows = list[list[Field]]
+ColumnValue = bytes | None
+ResultRows = list[list[ColumnValue]]
 # Columns of a SUBSCRIBER row, as storage gives them.
-_DOMAIN = 1
-_PASSWORD = 2
-_HA1 = 3
-_FULL_NAME = 6  # Kamailio's and older OpenSIPS' `ha1b`: the HA1 of user@domain
+_DOMAIN_COLUMN = 1
+_PASSWORD_COLUMN = 2
+_FIRST_HA1_COLUMN = 3
+_HA1B_COLUMN = 6  # Kamailio's and older OpenSIPS' `ha1b`: the HA1 of user@domain
 # The other two HA1 values for that name follow; only `find_password` supplies them.
 
 
@@ -30,11 +30,11 @@ class UserQuery:
     kind: bytes
     cache_key: bytes
 
-    def query_parameters(self) -> list[Field]:
+    def query_parameters(self) -> list[ColumnValue]:
         """Return the query parameters for the storage process."""
         raise NotImplementedError
 
-    def encode_result_rows(self, rows: Rows) -> bytes | None:
+    def encode_result_rows(self, rows: ResultRows) -> bytes | None:
         """Encode the result rows for the cache; return None if nothing was found."""
         raise NotImplementedError
 
@@ -56,7 +56,7 @@ class SubscriberQuery(UserQuery):
         calculate_ha1: bool,
         full_name: bytes = b"",
     ) -> None:
-        self.kind = SUBSCRIBER
+        self.kind = SUBSCRIBER_QUERY_KIND
         self.cache_key = subscriber_cache_key(username, realm, domain, full_name)
         self.username = username
         self.realm = realm
@@ -65,22 +65,26 @@ class SubscriberQuery(UserQuery):
         self.calculate_ha1 = calculate_ha1
         self.full_name = full_name
 
-    def query_parameters(self) -> list[Field]:
+    def query_parameters(self) -> list[ColumnValue]:
         """Return the username and, with `use_domain`, the domain."""
         return [self.username, self.domain if self.use_domain else None]
 
-    def encode_result_rows(self, rows: Rows) -> bytes | None:
+    def encode_result_rows(self, rows: ResultRows) -> bytes | None:
         """Encode the user's HA1 values. Unlike the database, match the name case-sensitively."""
         found = [row for row in rows if row[0] == self.username]
         if not found:
             return None
         # Without `use_domain` several rows may match: prefer the requested domain.
-        named = (row for row in found if normalize_domain(row[_DOMAIN] or b"") == self.domain)
+        named = (
+            row for row in found if normalize_domain(row[_DOMAIN_COLUMN] or b"") == self.domain
+        )
         row = next(named, found[0])
-        hashes = [*row[_FULL_NAME if self.full_name else _HA1 :], None, None, None]
+        hashes = [*row[_HA1B_COLUMN if self.full_name else _FIRST_HA1_COLUMN :], None, None, None]
         columns = (hashes[0], hashes[1], hashes[2])
         name = self.full_name or self.username
-        return subscriber.encode(name, self.realm, row[_PASSWORD], columns, self.calculate_ha1)
+        return subscriber.encode(
+            name, self.realm, row[_PASSWORD_COLUMN], columns, self.calculate_ha1
+        )
 
 
 def subscriber_cache_key(username: bytes, realm: bytes, domain: bytes, full_name: bytes) -> bytes:
@@ -96,16 +100,16 @@ class AliasQuery(UserQuery):
 
     def __init__(self, user: bytes, domain: bytes) -> None:
         domain = domain.removesuffix(b".")
-        self.kind = ALIAS
+        self.kind = ALIAS_QUERY_KIND
         self.cache_key = b"a" + domain + b"\0" + user
         self.user = user
         self.domain = domain
 
-    def query_parameters(self) -> list[Field]:
+    def query_parameters(self) -> list[ColumnValue]:
         """Return the alias's user and domain."""
         return [self.user, self.domain]
 
-    def encode_result_rows(self, rows: Rows) -> bytes | None:
+    def encode_result_rows(self, rows: ResultRows) -> bytes | None:
         """Encode the alias's owner as username, NUL, domain; return None if there is none."""
         for row in rows:
             if row[0] == self.user and row[2] and row[3]:
@@ -117,16 +121,16 @@ class UrisQuery(UserQuery):
     """A query for the other URI user names that a subscriber may use (`uri` table)."""
 
     def __init__(self, username: bytes, domain: bytes) -> None:
-        self.kind = URIS
+        self.kind = URIS_QUERY_KIND
         self.cache_key = b"u" + domain + b"\0" + username
         self.username = username
         self.domain = domain
 
-    def query_parameters(self) -> list[Field]:
+    def query_parameters(self) -> list[ColumnValue]:
         """Return the subscriber's username and domain."""
         return [self.username, self.domain]
 
-    def encode_result_rows(self, rows: Rows) -> bytes | None:
+    def encode_result_rows(self, rows: ResultRows) -> bytes | None:
         """Encode the user's names, NUL-separated, matching the username case-sensitively."""
         names = b"\0".join(row[1] for row in rows if row[0] == self.username and row[1])
         return names or None

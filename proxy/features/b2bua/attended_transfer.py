@@ -1,8 +1,9 @@
 """Attended transfer: the transferor has a consultation call with the transfer target.
 
-That call has its own Call-ID and may belong to another worker. Each worker sends requests only in
-its own calls. To ask something of the other, it writes a plan into that call's record and notifies
-the owner, so nothing is lost if either worker crashes.
+The consultation call has its own Call-ID and may belong to another worker. Each worker sends
+requests only in its own calls. To have a request sent in the other call, it writes a
+`TransferState` into that call's dialog record and notifies the owning worker, so nothing is lost if
+either worker crashes.
 """
 
 from __future__ import annotations
@@ -37,25 +38,25 @@ from proxy.subscriptions.user_calls import normalize_contact
 if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
-FORGET_AFTER_TIMEOUTS: Final = 2  # in transaction timeouts
-SDP_DIRECTION: Final = re.compile(rb"(?m)^a=(sendrecv|sendonly|recvonly|inactive)\r?\n")
+DISCARD_AFTER_TXN_TIMEOUTS: Final = 2  # in transaction timeouts
+SDP_DIRECTION_PATTERN: Final = re.compile(rb"(?m)^a=(sendrecv|sendonly|recvonly|inactive)\r?\n")
 # an m= section up to its attributes
-SDP_MEDIA_HEAD: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
+MEDIA_SECTION_HEAD_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]=[^\r\n]*)*)")
 
 
 def find_consultation_call(
-    joints: BridgedCalls, replaces: bytes, refer: Message
+    bridges: BridgedCalls, replaces: bytes, refer: Message
 ) -> tuple[CallEnd, DialogRecord] | None:
     """Find the consultation call that the Replaces in a REFER's Refer-To names.
 
     Return the transferor's end of that call and its dialog record, or None if the call is unknown
     or cannot be used for the transfer.
     """
-    call_id, one, other = parse_internal_replaces(joints.worker.signer, replaces)
+    call_id, one, other = parse_internal_replaces(bridges.worker.signer, replaces)
     own = normalize_contact(remote_target(refer))
-    asked_in = joints.tracker.match_dialog(refer)
+    asked_in = bridges.tracker.match_dialog(refer)
     for caller_tag, callee_tag in ((other, one), (one, other)):
-        dialog = joints.load_dialog(dialog_key(call_id, caller_tag))
+        dialog = bridges.load_dialog(dialog_key(call_id, caller_tag))
         if dialog is None or find_leg_offset(dialog.encoded_record, callee_tag) < 0:
             continue
         # a call cannot be bridged with itself
@@ -76,30 +77,36 @@ def find_consultation_call(
     return None
 
 
-def cancel_early_consultation(joints: BridgedCalls, end: CallEnd, record: DialogRecord) -> bytes:
+def cancel_early_consultation(
+    bridges: BridgedCalls, call_end: CallEnd, record: DialogRecord
+) -> bytes:
     """Cancel a consultation call that is still ringing, and return its target's URI.
 
     The target is then called again on behalf of the transferee, because an early dialog can be
     neither bridged nor replaced at its UAS (RFC 3891 §3).
     """
-    dialog = joints.load_dialog(end.key)
+    dialog = bridges.load_dialog(call_end.key)
     if dialog is not None:
         dialog.edit_record(
-            partial(mark_byes_pending, reason=EndReason.CANCELLED, now=joints.worker.wall)
+            partial(mark_byes_pending, reason=EndReason.CANCELLED, now=bridges.worker.wall)
         )
-        joints.notify_owning_worker(end.key)
+        bridges.notify_owning_worker(call_end.key)
     return record.to_uri
 
 
 def request_target_offer(
-    joints: BridgedCalls, key: bytes, plan: TransferState, offer: bytes, connected_line: bytes
+    bridges: BridgedCalls,
+    key: bytes,
+    transfer_state: TransferState,
+    offer: bytes,
+    connected_line: bytes,
 ) -> bool:
     """Ask the consultation call's worker to get the SDP of the transfer target.
 
     `offer` is the transferee's SDP, for a target that makes no usable offer itself.
     Return False if that call has ended or is used by another transfer.
     """
-    other = joints.load_dialog(plan.target_call_key)
+    other = bridges.load_dialog(transfer_state.target_call_key)
 
     def ask(record: DialogRecord) -> bool:
         if record.bridge_state or (
@@ -112,20 +119,23 @@ def request_target_offer(
         else:
             asked = TransferState(
                 STEP_OFFERING,
-                callee_tag=plan.target_call_tag,
-                transferor_is_caller=int(not plan.target_is_caller),
+                callee_tag=transfer_state.target_call_tag,
+                transferor_is_caller=int(not transfer_state.target_is_caller),
                 suppress_notify=1,
             )
             asked.target_call_key, asked.connected_line = key, connected_line
-        if not record.transfer_state or asked.renegotiations != plan.renegotiations:
-            asked.renegotiations, asked.transferee_updated_sdp = plan.renegotiations, offer
+        if not record.transfer_state or asked.renegotiations != transfer_state.renegotiations:
+            asked.renegotiations, asked.transferee_updated_sdp = (
+                transfer_state.renegotiations,
+                offer,
+            )
             asked.target_reinvite_cseq = 0
-            joints.store_transfer_and_schedule(record, asked)
+            bridges.store_transfer_and_schedule(record, asked)
         return True
 
     if other is None or not other.is_live or not other.edit_record(ask):
         return False
-    joints.notify_owning_worker(plan.target_call_key)
+    bridges.notify_owning_worker(transfer_state.target_call_key)
     return True
 
 
@@ -136,16 +146,22 @@ class TargetOfferRequest(Reinvite):
     a second re-INVITE offers the transferee's SDP, and the transfer continues with the answer.
     """
 
-    def __init__(self, transfer: Transfer, plan: TransferState) -> None:
-        self.joints = transfer.bridges
-        end = plan.transferor_end(transfer.key).opposite
+    def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
+        self.bridges = transfer.bridges
+        end = transfer_state.transferor_end(transfer.key).opposite
         super().__init__(transfer, end, "transferee_reinvite_cseq", b"", ignore_sdp)
-        if plan.target_needs_offer:
-            self.cseq_field, self.offer = "target_reinvite_cseq", plan.transferee_updated_sdp
-        self.connected_line, self.renegotiations = plan.connected_line, plan.renegotiations
+        if transfer_state.target_needs_offer:
+            self.cseq_field, self.offer = (
+                "target_reinvite_cseq",
+                transfer_state.transferee_updated_sdp,
+            )
+        self.connected_line, self.renegotiations = (
+            transfer_state.connected_line,
+            transfer_state.renegotiations,
+        )
         layer = transfer.worker.layer
         layer.timers.start(
-            transfer.worker.now, FORGET_AFTER_TIMEOUTS * layer.transaction_timeout, self, 1
+            transfer.worker.now, DISCARD_AFTER_TXN_TIMEOUTS * layer.transaction_timeout, self, 1
         )
 
     def send_reinvite(self) -> None:
@@ -155,7 +171,7 @@ class TargetOfferRequest(Reinvite):
         sent.
         """
         if not self.glare_retries:
-            self.joints.offer_requests[self.end.key] = self
+            self.bridges.offer_requests[self.end.key] = self
         self.on_sdp = self._on_target_offer
         super().send_reinvite()
 
@@ -167,8 +183,8 @@ class TargetOfferRequest(Reinvite):
         """
         if timer == 0:
             super().on_timer(timer, now)
-        elif self.joints.offer_requests.get(self.end.key) is self:
-            del self.joints.offer_requests[self.end.key]
+        elif self.bridges.offer_requests.get(self.end.key) is self:
+            del self.bridges.offer_requests[self.end.key]
 
     def _on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
         """Handle the result of the re-INVITE that asked the transfer target for its SDP.
@@ -177,7 +193,7 @@ class TargetOfferRequest(Reinvite):
         the transfer.
         """
         dialog, reply, self.on_sdp = self.transfer.load_dialog(), self.reply, ignore_sdp
-        if self.joints.offer_requests.get(self.end.key) is not self:
+        if self.bridges.offer_requests.get(self.end.key) is not self:
             if raw_sdp and not self.offer:  # the transfer has been abandoned
                 self.send_ack(inactive_sdp(raw_sdp))
         elif self.offer and offer:
@@ -186,7 +202,7 @@ class TargetOfferRequest(Reinvite):
             return
         elif offer and dialog is not None and reply is not None:
             if self._is_held(raw_sdp):
-                reply = with_sdp(reply, SDP_DIRECTION.sub(b"", raw_sdp))
+                reply = with_sdp(reply, SDP_DIRECTION_PATTERN.sub(b"", raw_sdp))
             tell = self._report_to_transfer
             rewrite_sdp_for_leg(
                 self.transfer.worker, dialog, reply, lambda seen: tell(extract_sdp(seen), b"")
@@ -202,7 +218,7 @@ class TargetOfferRequest(Reinvite):
         """Return True if the transfer target's SDP offer shows that it still considers itself on
         hold.
         """
-        found = self.joints.find_party(self.end)
+        found = self.bridges.find_party(self.end)
         if found is None or (
             not self.end.is_caller and is_leg_answered_by_server(found.record, found.leg)
         ):
@@ -215,36 +231,38 @@ class TargetOfferRequest(Reinvite):
 
         Return False if that SDP is not known.
         """
-        _, plan = self.transfer.load_dialog_and_state()
-        found = self.joints.find_party(self.end)
-        if plan is None or found is None or not plan.transferee_updated_sdp:
+        _, transfer_state = self.transfer.load_dialog_and_state()
+        found = self.bridges.find_party(self.end)
+        if transfer_state is None or found is None or not transfer_state.transferee_updated_sdp:
             return False
         if self.received_sdp:
             self.send_ack(inactive_sdp(self.received_sdp))
-        plan.target_needs_offer = 1
+        transfer_state.target_needs_offer = 1
         self.transfer.set_stored_state_fields(target_needs_offer=1)
-        TargetOfferRequest(self.transfer, plan).send_reinvite()
+        TargetOfferRequest(self.transfer, transfer_state).send_reinvite()
         return True
 
-    def close(self, plan: TransferState) -> None:
+    def close(self, transfer_state: TransferState) -> None:
         """Clear a failed transfer from the consultation call.
 
         If the transfer target has sent an SDP offer that is still unanswered, its 2xx gets an ACK.
         """
-        self.joints.offer_requests.pop(self.end.key, None)
+        self.bridges.offer_requests.pop(self.end.key, None)
         dialog = self.transfer.load_dialog()
-        if plan.target_needs_offer:  # the target must stop sending to the transferee
-            held = inactive_sdp(plan.transferee_updated_sdp)
-            if plan.transferee_sdp:
+        if transfer_state.target_needs_offer:  # the target must stop sending to the transferee
+            held = inactive_sdp(transfer_state.transferee_updated_sdp)
+            if transfer_state.transferee_sdp:
                 Reinvite(
                     self.transfer, self.end, "transferor_hold_cseq", held, ignore_sdp
                 ).send_reinvite()
-        elif plan.transferee_sdp:
-            self.cseq = plan.transferee_reinvite_cseq
-            self.send_ack(plan.transferee_sdp)
+        elif transfer_state.transferee_sdp:
+            self.cseq = transfer_state.transferee_reinvite_cseq
+            self.send_ack(transfer_state.transferee_sdp)
         if dialog is not None:
-            dialog.edit_record(partial(self.joints.store_transfer_and_schedule, plan=None))
-            _release_target(self.joints, dialog)
+            dialog.edit_record(
+                partial(self.bridges.store_transfer_and_schedule, transfer_state=None)
+            )
+            _release_target(self.bridges, dialog)
 
     def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
         """Pass the transfer target's SDP, or a failure status, to the worker that runs the
@@ -253,9 +271,13 @@ class TargetOfferRequest(Reinvite):
         The result is stored in the transfer state of the original call, whose worker is then
         notified.
         """
-        _, plan = self.transfer.load_dialog_and_state()
-        asking = None if plan is None else self.joints.load_dialog(plan.target_call_key)
-        if plan is None or asking is None:
+        _, transfer_state = self.transfer.load_dialog_and_state()
+        asking = (
+            None
+            if transfer_state is None
+            else self.bridges.load_dialog(transfer_state.target_call_key)
+        )
+        if transfer_state is None or asking is None:
             return
 
         def note(record: DialogRecord) -> bool:
@@ -272,12 +294,14 @@ class TargetOfferRequest(Reinvite):
             return True
 
         if asking.edit_record(note):
-            self.joints.notify_owning_worker(plan.target_call_key)
+            self.bridges.notify_owning_worker(transfer_state.target_call_key)
 
 
-def restore_consultation(joints: BridgedCalls, plan: TransferState, status: bytes) -> None:
+def restore_consultation(
+    bridges: BridgedCalls, transfer_state: TransferState, status: bytes
+) -> None:
     """Return the transfer target to the consultation call after a failed transfer."""
-    dialog = joints.load_dialog(plan.target_call_key)
+    dialog = bridges.load_dialog(transfer_state.target_call_key)
     if dialog is None:
         return
 
@@ -287,24 +311,24 @@ def restore_consultation(joints: BridgedCalls, plan: TransferState, status: byte
             if record.transfer_state
             else TransferState()
         )
-        asked.failure_reason, asked.transferee_sdp = status, inactive_sdp(plan.target_sdp)
-        return asked.step == STEP_OFFERING and joints.store_transfer_and_schedule(record, asked)
+        asked.failure_reason, asked.transferee_sdp = status, inactive_sdp(transfer_state.target_sdp)
+        return asked.step == STEP_OFFERING and bridges.store_transfer_and_schedule(record, asked)
 
     if dialog.edit_record(close):
-        joints.notify_owning_worker(plan.target_call_key)
+        bridges.notify_owning_worker(transfer_state.target_call_key)
     else:
-        _release_target(joints, dialog)
+        _release_target(bridges, dialog)
 
 
-def _release_target(joints: BridgedCalls, dialog: Dialog) -> None:
-    """Release the transfer target after a failed transfer.
+def _release_target(bridges: BridgedCalls, dialog: Dialog) -> None:
+    """Release the transfer target after a failed attended transfer.
 
-    Its call continues as before, unless it was made only to retrieve a parked call; that call is
-    ended.
+    The target's call continues as before. If that call was made only to retrieve a parked call, it
+    is ended.
     """
     parked = read_parking_state(dialog.encoded_record)
     if parked is not None and parked.retrieved_call_key:  # the server was its only peer
-        joints.sender.end_call(dialog, EndReason.UPSTREAM_BYE)
+        bridges.sender.end_call(dialog, EndReason.UPSTREAM_BYE)
 
 
 def continues_hold(offer: bytes) -> bool:
@@ -321,4 +345,6 @@ def continues_hold(offer: bytes) -> bool:
 
 def inactive_sdp(offer: bytes) -> bytes:
     """Return a copy of an SDP with all streams inactive, usable as a hold answer."""
-    return SDP_MEDIA_HEAD.sub(rb"\1\r\na=inactive", SDP_DIRECTION.sub(b"", offer))
+    return MEDIA_SECTION_HEAD_PATTERN.sub(
+        rb"\1\r\na=inactive", SDP_DIRECTION_PATTERN.sub(b"", offer)
+    )

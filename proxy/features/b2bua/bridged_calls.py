@@ -67,20 +67,22 @@ class BridgedCalls:
         """Return the current state of the dialog under `key`, or None."""
         return self.tracker.get_dialog(key)
 
-    def find_party(self, end: CallEnd) -> DialogWithLeg | None:
+    def find_party(self, call_end: CallEnd) -> DialogWithLeg | None:
         """Return the dialog, record and leg of a party, or None if they no longer exist."""
-        dialog = self.load_dialog(end.key)
+        dialog = self.load_dialog(call_end.key)
         record = None if dialog is None else dialog.record()
-        leg = None if record is None else record.find_callee(end.tag)
+        leg = None if record is None else record.find_callee(call_end.tag)
         if dialog is None or record is None or leg is None:
             return None
         return DialogWithLeg(dialog, record, leg)
 
-    def store_transfer_and_schedule(self, record: DialogRecord, plan: TransferState | None) -> bool:
+    def store_transfer_and_schedule(
+        self, record: DialogRecord, transfer_state: TransferState | None
+    ) -> bool:
         """Store the state of a transfer in a dialog record, and schedule the record's next
         check.
         """
-        store_transfer_state(record, plan)
+        store_transfer_state(record, transfer_state)
         record.next_check_at = next_check_time(record, self.worker.wall, self.sender.intervals)
         return True
 
@@ -105,18 +107,19 @@ class BridgedCalls:
         return bridged_dialog(self.tracker, dialog)
 
     def notify_owning_worker(self, key: bytes) -> None:
-        """Make the worker that owns the dialog `key` carry out what its record now calls for.
+        """Tell the worker that owns the dialog `key` to run the actions pending in its dialog
+        record.
 
-        That may be a transfer step or a BYE, for example. If this worker is the owner, it acts at
+        Examples are the next transfer step or a BYE. If this worker is the owner, it runs them at
         once.
         """
         if not self.send_to_owning_worker(key, key):
             self.sender.run_due_actions(key)
 
-    def send_to_owning_worker(self, key: bytes, text: bytes) -> bool:
-        """Send `text` to the worker that owns a dialog; return False if that is this worker."""
+    def send_to_owning_worker(self, key: bytes, payload: bytes) -> bool:
+        """Send `payload` to the worker that owns a dialog; return False if that is this worker."""
         call_id, hand_over = key.partition(b"\0")[0], self.worker.hand_over
-        data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", text])
+        data = b"\r\n".join([b"", b"Call-ID: " + call_id, b"", payload])
         kind = DIALOG_DUE_MESSAGE.to_bytes(1, "little")
         return hand_over is not None and hand_over(INTERNAL_LISTENER, b"", kind + data)
 
@@ -136,21 +139,23 @@ class BridgedCalls:
 
     # -- the transfer target ----------------------------------------------------------------------
 
-    def build_target_ack(self, plan: TransferState) -> AckRequest | None:
+    def build_target_ack(self, transfer_state: TransferState) -> AckRequest | None:
         """Build the ACK for the transfer target's 2xx, with the SDP answer to its offer."""
-        return self.build_ack(plan.target_end, plan.target_ack_cseq, plan.transferee_sdp)
+        return self.build_ack(
+            transfer_state.target_end, transfer_state.target_ack_cseq, transfer_state.transferee_sdp
+        )
 
-    def build_ack(self, end: CallEnd, number: int, body: bytes) -> AckRequest | None:
+    def build_ack(self, call_end: CallEnd, cseq: int, body: bytes) -> AckRequest | None:
         """Build the ACK for a party's 2xx; return None if there is nothing to send."""
-        found, to_caller = self.find_party(end), end.is_caller
+        found, to_caller = self.find_party(call_end), call_end.is_caller
         if found is None:
             return None
         dialog, record, leg = found
-        store_sent_sdp(dialog, end, body)
+        store_sent_sdp(dialog, call_end, body)
         if not to_caller and is_leg_answered_by_server(record, leg):
-            self.local_callee.on_local_request(record, leg, "ACK", number, body)
+            self.local_callee.on_local_request(record, leg, "ACK", cseq, body)
             return None
-        body = self.continue_session(end, body)
+        body = self.continue_session(call_end, body)
         try:
             way = current_routing_to_party(self.worker, record, leg, to_caller)
         except BadMessage:
@@ -158,35 +163,35 @@ class BridgedCalls:
 
         def build(method: str, via: bytes, here: bytes) -> bytes:
             content = RequestContent(b"", body)
-            made = build_in_dialog_request(
-                record, leg, to_caller, method, number, way, via, content
-            )
+            made = build_in_dialog_request(record, leg, to_caller, method, cseq, way, via, content)
             return externalize_request(self.worker.signer, record, leg, to_caller, made)
 
-        name = b"%b %b ACK %d" % (end.key, end.tag, number)
+        name = b"%b %b ACK %d" % (call_end.key, call_end.tag, cseq)
         made = AckRequest(self.worker, "ACK", name, build, ignore_status)
         made.routing = way
-        made.may_reach = partial(own_request_may_reach, self.worker, record, leg, to_caller, "ACK")
+        made.is_destination_allowed = partial(
+            own_request_may_reach, self.worker, record, leg, to_caller, "ACK"
+        )
         return made
 
-    def send_ack(self, end: CallEnd, number: int, body: bytes) -> AckRequest | None:
+    def send_ack(self, call_end: CallEnd, cseq: int, body: bytes) -> AckRequest | None:
         """Send the ACK for a party's 2xx, and return it for 2xx retransmissions."""
-        ack = self.build_ack(end, number, body)
+        ack = self.build_ack(call_end, cseq, body)
         if ack is not None:
             ack.send()
         return ack
 
-    def ack_and_bye(self, key: bytes, tag: bytes, answer: bytes = b"") -> AckRequest | None:
+    def ack_and_bye(self, key: bytes, tag: bytes, sdp_answer: bytes = b"") -> AckRequest | None:
         """Send ACK and BYE to a callee whose 2xx is not wanted; return the ACK.
 
-        If the 2xx has an offer, the ACK must still carry an `answer` (RFC 3261 §13.2.2.4).
+        If the 2xx has an offer, the ACK must still carry an `sdp_answer` (RFC 3261 §13.2.2.4).
         """
         end = CallEnd(key, b"", tag, False)
         found = self.find_party(end)
         if found is None:
             return None
         dialog, record, leg = found
-        ack = self.send_ack(end, last_sent_cseq(leg, False), answer)
+        ack = self.send_ack(end, last_sent_cseq(leg, False), sdp_answer)
         others = [each for each in record.callees if each.is_confirmed and each is not leg]
         if not others:
             self.sender.end_call(dialog, EndReason.DOWNSTREAM_BYE)

@@ -1,10 +1,11 @@
-"""SDP handling across bridged calls, each of which may have its own media relay or none.
+"""SDP handling across two bridged calls, each of which may have its own media relay or none.
 
-To each call's relay, a party appears to have moved to the address of the other call's relay. Each
-party thus keeps its encryption, codecs and network.
+If both calls have a relay, the two are chained: each relay is given the other's address as the new
+address of the replaced party. Each party thus keeps its encryption, codecs and network.
 
-Relays learn the address of a phone behind NAT from incoming RTP. Towards another relay this is
-turned off, because a replaced party may send RTP a moment longer and would get the audio back.
+Relays normally learn the address of a phone behind NAT from incoming RTP. This learning is turned
+off towards another relay, because a replaced party may send RTP a moment longer and would get the
+audio back.
 """
 
 from __future__ import annotations
@@ -66,26 +67,26 @@ def _receiver_address(dialog: Dialog, request: Message) -> Address | None:
     return parse_stored_address(record.source if leg is None else leg.destination)
 
 
-def parse_stored_address(reach: bytes) -> Address | None:
+def parse_stored_address(stored_address: bytes) -> Address | None:
     """Parse an address stored in a dialog record; return None if it is invalid."""
-    host, _, port = reach.rpartition(b":")
+    host, _, port = stored_address.rpartition(b":")
     try:
-        return address_from_uri_target(reach) or parse_address(host, int(port))
+        return address_from_uri_target(stored_address) or parse_address(host, int(port))
     except ValueError:
         return None
 
 
 def _connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
-    """Return the call of the party that a transfer in progress is connecting to this call.
+    """Return the dialog that a transfer in progress is about to bridge with `dialog`.
 
-    The result is None unless a transfer is currently exchanging SDP between the parties.
+    The result is None unless a transfer is currently exchanging SDP between the two calls.
     """
-    joints = worker.features[CallTracker].bridges
-    for each in (dialog, joints.find_bridged_dialog(dialog)):
-        plan = None if each is None else read_transfer_state(each.encoded_record)
-        if plan is not None and plan.step in SDP_EXCHANGE_STEPS:
-            found: Dialog | None = joints.load_dialog(plan.target_call_key)
-            return found and (joints.find_bridged_dialog(found) or found)
+    bridges = worker.features[CallTracker].bridges
+    for each in (dialog, bridges.find_bridged_dialog(dialog)):
+        transfer_state = None if each is None else read_transfer_state(each.encoded_record)
+        if transfer_state is not None and transfer_state.step in SDP_EXCHANGE_STEPS:
+            found: Dialog | None = bridges.load_dialog(transfer_state.target_call_key)
+            return found and (bridges.find_bridged_dialog(found) or found)
     return None
 
 
@@ -120,8 +121,9 @@ def has_media_relay(dialog: Dialog) -> bool:
 class BridgedMedia:
     """The SDP rewriter for two bridged calls, which passes SDP through the media relays of both.
 
-    It is used in place of `MediaAnchor`. `sender_dialog` is the call of the request's sender and
-    `receiver_dialog` that of its receiver, each oriented as if the request had arrived in it.
+    It has the interface of `MediaAnchor`, the rewriter for a single call. `sender_dialog` is the
+    call of the request's sender and `receiver_dialog` that of its receiver. In both, `from_caller`
+    is set as if the request had arrived in that call.
     """
 
     def __init__(self, media: MediaAnchor, sender_dialog: Dialog, receiver_dialog: Dialog) -> None:

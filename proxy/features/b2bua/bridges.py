@@ -61,7 +61,7 @@ from proxy.features.topology_hiding.b2bua_tags import internalize_response
 from proxy.features.topology_hiding.call_ids import internal_call_id
 from proxy.features.topology_hiding.session_timers import store_sent_sdp
 from proxy.features.uac.dialog_requests import (
-    END_HEADERS,
+    BYE_HEADERS_VARIABLE,
     InDialogSender,
     ResponseHandler,
     mark_byes_pending,
@@ -90,14 +90,14 @@ class BridgeManager(BridgedCalls):
     """One worker's handler of the SIP messages in calls that are transferred, in transfer or
     parked.
 
-    The callback `resume` restarts a transfer from the state stored in its dialog record.
+    The callback `resume_transfer` restarts a transfer from the state stored in its dialog record.
     """
 
     def __init__(
         self, worker: WorkerContext, tracker: DialogTracker, sender: InDialogSender
     ) -> None:
         super().__init__(worker, tracker, sender)
-        self.resume: ResumeTransfer | None = None
+        self.resume_transfer: ResumeTransfer | None = None
 
     def get_or_create_transfer(self, key: bytes) -> Transfer:
         """Return the object that runs the transfer in the dialog `key`.
@@ -116,27 +116,30 @@ class BridgeManager(BridgedCalls):
         Return `FORWARD_NORMALLY` if the request needs no special routing, `FORWARD_TO_OTHER_LEG` if
         it was rewritten for the other leg, or else the status code to reply with.
         """
-        joint, plan = read_bridge(dialog.encoded_record), read_transfer_state(dialog.encoded_record)
+        bridge, transfer_state = (
+            read_bridge(dialog.encoded_record),
+            read_transfer_state(dialog.encoded_record),
+        )
         method = relay.message.method
-        if joint is not None and bool(joint.is_caller_vacant) == dialog.from_caller:
+        if bridge is not None and bool(bridge.is_caller_vacant) == dialog.from_caller:
             return self._on_replaced_party_request(dialog, method)
         if (
-            joint is not None
-            and joint.is_caller_vacant
-            and joint.callee_tag not in (b"", current_callee_tag(dialog))
+            bridge is not None
+            and bridge.is_caller_vacant
+            and bridge.callee_tag not in (b"", current_callee_tag(dialog))
         ):
             return _on_surplus_callee_request(dialog, relay.message)
         if method == "BYE":
-            return self._on_bye(relay.message, dialog, plan)
+            return self._on_bye(relay.message, dialog, transfer_state)
         ours = self.local_callee_dialog(dialog)
         if ours is not None:
             return self.local_callee.on_in_dialog_request(relay, dialog, ours)
         partner = self.find_bridged_dialog(dialog)
         if partner is None:
-            is_moving = plan is not None and (
-                plan.step in RENEGOTIATING_STEPS
-                or plan.moh_reinvite_cseq > 0
-                or plan.interim_ack_cseq > 0
+            is_moving = transfer_state is not None and (
+                transfer_state.step in RENEGOTIATING_STEPS
+                or transfer_state.moh_reinvite_cseq > 0
+                or transfer_state.interim_ack_cseq > 0
             )
             transfers = list(self.transfers.values())
             if method in SESSION_METHODS and any(
@@ -144,7 +147,9 @@ class BridgeManager(BridgedCalls):
             ):
                 found = self.tracker.match_dialog(relay.message)
                 return 481 if found is None else self.on_in_dialog_request(relay, found)
-            is_alone = joint is not None or (plan is not None and plan.transferor_left > 0)
+            is_alone = bridge is not None or (
+                transfer_state is not None and transfer_state.transferor_left > 0
+            )
             if dialog.is_live and (is_alone or (is_moving and method in SESSION_METHODS)):
                 # 491 does not end the dialog (RFC 5057 §5.1)
                 return 200 if method in IGNORABLE_METHODS else 491
@@ -165,7 +170,7 @@ class BridgeManager(BridgedCalls):
         self.get_or_create_transfer(dialog.key).on_transferor_left()
         return 200
 
-    def _on_bye(self, bye: Message, dialog: Dialog, plan: TransferState | None) -> int:
+    def _on_bye(self, bye: Message, dialog: Dialog, transfer_state: TransferState | None) -> int:
         """Handle a BYE in a call that is bridged, parked or being transferred.
 
         Normally the other leg is ended too. A transfer in progress may instead continue without the
@@ -174,31 +179,31 @@ class BridgeManager(BridgedCalls):
         """
         parked = (
             None
-            if plan is not None or dialog.from_caller
+            if transfer_state is not None or dialog.from_caller
             else read_parking_state(dialog.encoded_record)
         )
         if parked is not None and not parked.local_tag and start_recall(self, dialog, parked):
             self.get_or_create_transfer(dialog.key).on_transferor_left()
             return 200
-        if plan is not None and plan.step in (
+        if transfer_state is not None and transfer_state.step in (
             STEP_CALLING_TARGET,
             STEP_AWAITING_OFFER,
             *RENEGOTIATING_STEPS,
         ):
-            has_asked = bool(plan.transferor_is_caller) == dialog.from_caller
-            if has_asked and not plan.cancel_on_hangup:
+            has_asked = bool(transfer_state.transferor_is_caller) == dialog.from_caller
+            if has_asked and not transfer_state.cancel_on_hangup:
                 self.get_or_create_transfer(dialog.key).on_transferor_left()
                 return 200
             if has_asked:  # the transferor needs no final NOTIFY
                 self.get_or_create_transfer(dialog.key).set_stored_state_fields(suppress_notify=1)
             self.get_or_create_transfer(dialog.key).cancel()
-        elif plan is not None and _is_bye_before_recall(dialog, plan):
+        elif transfer_state is not None and _is_bye_before_recall(dialog, transfer_state):
             self.get_or_create_transfer(dialog.key).on_transferor_left()
             return 200
-        elif plan is not None:
+        elif transfer_state is not None:
             self.get_or_create_transfer(dialog.key).end_music_on_hold()
         is_open = read_bridge(dialog.encoded_record) is not None or has_local_callee(dialog)
-        if not is_open and (plan is None or not plan.transferor_left):
+        if not is_open and (transfer_state is None or not transfer_state.transferor_left):
             return FORWARD_NORMALLY
         partner = self._mark_other_leg_ended(dialog, headers=_reason_lines(bye))
         dialog.on_bye_response(bye.cseq, 200)
@@ -226,7 +231,7 @@ class BridgeManager(BridgedCalls):
 
         def end(record: DialogRecord) -> bool:
             if headers:
-                record.variables.setdefault(END_HEADERS, headers)
+                record.variables.setdefault(BYE_HEADERS_VARIABLE, headers)
             return mark_byes_pending(record, why, wall)
 
         partner.edit_record(end)
@@ -258,8 +263,8 @@ class BridgeManager(BridgedCalls):
     def bridge_ack_or_cancel(self, relay: Relay, dialog: Dialog) -> bool:
         """Redirect an ACK or CANCEL to the other leg; return False if it does not go there."""
         partner = self.find_bridged_dialog(dialog)
-        joint = read_bridge(dialog.encoded_record)
-        if partner is None or joint is None or bool(joint.is_caller_vacant) == dialog.from_caller:
+        bridge = read_bridge(dialog.encoded_record)
+        if partner is None or bridge is None or bool(bridge.is_caller_vacant) == dialog.from_caller:
             return False
         self._redirect_to_other_leg(relay, partner)
         return True
@@ -276,14 +281,14 @@ class BridgeManager(BridgedCalls):
             relay.rewrite_dialog_header(CALL_ID, record.call_id)
         target, relay.remaining_routes = recipient_target_and_routes(partner)
         relay.request_uri = target or relay.request_uri
-        relay.drop_last = True  # the existing Route headers are replaced
+        relay.drop_last_route = True  # the existing Route headers are replaced
         relay.loop_hash = -1
         relay.tokens = b""
         side = record.caller if not partner.from_caller else leg
         relay.outgoing_listener = self.worker.identity.sockets.get(side.socket, -1)
         relay.dialog = partner
-        if relay.hiding is None and (hidden := hiding_state_of_leg(record, leg)) is not None:
-            relay.hiding = hiding_state_for_bridge(hidden)
+        if relay.hiding is None and (hiding_state := hiding_state_of_leg(record, leg)) is not None:
+            relay.hiding = hiding_state_for_bridge(hiding_state)
         shift_request_cseq(relay, partner)
 
     def translate_response(self, response: Message) -> Message | None:
@@ -297,8 +302,8 @@ class BridgeManager(BridgedCalls):
             return None
         if response.cseq == get_u32(dialog.encoded_record, AT_INVITE_CSEQ) and dialog.from_caller:
             return None  # a response to the initial INVITE
-        partner, joint = self.find_bridged_dialog(dialog), read_bridge(dialog.encoded_record)
-        if partner is None or joint is None or bool(joint.is_caller_vacant) != dialog.from_caller:
+        partner, bridge = self.find_bridged_dialog(dialog), read_bridge(dialog.encoded_record)
+        if partner is None or bridge is None or bool(bridge.is_caller_vacant) != dialog.from_caller:
             return None
         record = partner.record()
         asked_by_caller = not partner.from_caller
@@ -328,11 +333,11 @@ class BridgeManager(BridgedCalls):
             may_be_transferred or has_bridge_state(dialog.encoded_record) or has_origins(dialog)
         ):
             return media
-        joint, other = read_bridge(dialog.encoded_record), self.find_bridged_dialog(dialog)
-        if joint is None or other is None:
+        bridge, other = read_bridge(dialog.encoded_record), self.find_bridged_dialog(dialog)
+        if bridge is None or other is None:
             return OriginRewriter(self.tracker, media, dialog, dialog)
         sender, receiver = dialog, other
-        if bool(joint.is_caller_vacant) == dialog.from_caller:
+        if bool(bridge.is_caller_vacant) == dialog.from_caller:
             other.from_caller = not other.from_caller
             sender, receiver = other, dialog
         relays: Any = None if media is None else BridgedMedia(media, sender, receiver)
@@ -350,51 +355,52 @@ class BridgeManager(BridgedCalls):
             partner.from_caller = not partner.from_caller
             partner.on_target_refresh(contact, reached, b"", b"")
 
-    def store_exchanged_sdp(self, dialog: Dialog, request: Message, answer: Message) -> None:
+    def store_exchanged_sdp(self, dialog: Dialog, request: Message, response: Message) -> None:
         """Store the SDP that each party received in a bridged request and its 2xx."""
         partner = self.find_bridged_dialog(dialog)
         if partner is not None:
             for call, is_caller, message in (
                 (dialog, not dialog.from_caller, request),
-                (partner, not partner.from_caller, answer),
+                (partner, not partner.from_caller, response),
             ):
                 end = CallEnd(call.key, call.did, current_callee_tag(call), is_caller)
                 store_sent_sdp(call, end, extract_sdp(message))
 
     def is_being_transferred(self, key: bytes) -> bool:
-        """Return True if the party of the call `key` is being renegotiated by a transfer.
+        """Return True if a transfer is renegotiating the SDP of the party in the dialog `key`.
 
-        This concerns a transfer that was requested in the call bridged to it.
+        Only a transfer that was requested in the other of the two bridged calls counts.
         """
         dialog = self.load_dialog(key)
         partner = None if dialog is None else self.find_bridged_dialog(dialog)
-        plan = None if partner is None else read_transfer_state(partner.encoded_record)
-        return plan is not None and plan.step in RENEGOTIATING_STEPS
+        transfer_state = None if partner is None else read_transfer_state(partner.encoded_record)
+        return transfer_state is not None and transfer_state.step in RENEGOTIATING_STEPS
 
     # -- server-initiated actions -----------------------------------------------------------------
 
-    def refresh_response_handler(self, end: CallEnd) -> ResponseHandler:
+    def refresh_response_handler(self, call_end: CallEnd) -> ResponseHandler:
         """Return the response handler for a re-INVITE or UPDATE ping to one party."""
-        return SessionRefreshResponseHandler(self, end).on_response
+        return SessionRefreshResponseHandler(self, call_end).on_response
 
     def run_due_actions(self, dialog: Dialog) -> None:
         """Carry out the next step of the transfer or parking that is stored in a dialog record.
 
         This is needed after a control command or a worker crash, for example.
         """
-        plan = read_transfer_state(dialog.encoded_record)
+        transfer_state = read_transfer_state(dialog.encoded_record)
         transfer = self.transfers.get(dialog.key)
-        if plan is None:
+        if transfer_state is None:
             parked = read_parking_state(dialog.encoded_record)
             if parked is not None:
                 run_parking_actions(self, dialog, parked)
             return
-        if plan.step == STEP_OFFERING:
-            self._negotiate_with_target(dialog.key, plan)
+        if transfer_state.step == STEP_OFFERING:
+            self._negotiate_with_target(dialog.key, transfer_state)
             return
-        has_to_call = self.needs_invite_to_target(plan)
+        has_to_call = self.needs_invite_to_target(transfer_state)
         if (
-            plan.step in (STEP_AWAITING_OFFER, STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET)
+            transfer_state.step
+            in (STEP_AWAITING_OFFER, STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET)
             and not has_to_call
         ):
             if transfer is None:
@@ -406,50 +412,55 @@ class BridgeManager(BridgedCalls):
         if transfer is not None:
             transfer.mark_still_in_progress()
             return
-        if has_to_call and plan.attempts < MAX_RESUME_ATTEMPTS:
-            if self.resume is None:
+        if has_to_call and transfer_state.attempts < MAX_RESUME_ATTEMPTS:
+            if self.resume_transfer is None:
                 return  # this worker is still starting, and the timekeeper will ask again
             self.get_or_create_transfer(dialog.key).set_stored_state_fields(
-                attempts=plan.attempts + 1
+                attempts=transfer_state.attempts + 1
             )
-            self.resume(dialog, plan)
+            self.resume_transfer(dialog, transfer_state)
             return
         transfer = Transfer(self, dialog.key)
         transfer.mark_running_on_worker()
-        if plan.step == STEP_BRIDGING:
+        if transfer_state.step == STEP_BRIDGING:
             transfer.bridge_calls()
-        elif plan.step == STEP_BRIDGED:
+        elif transfer_state.step == STEP_BRIDGED:
             question = self.offer_requests.pop(dialog.key, None)
             transfer.complete_transfer()
             if question is not None:  # its 2xx may be retransmitted
-                question.acknowledgement = transfer.acknowledgement
-        elif plan.step == STEP_FAILED:
-            transfer.notify_transferor(plan.failure_reason, transfer.clean_up_after_failure)
+                question.ack_request = transfer.ack_request
+        elif transfer_state.step == STEP_FAILED:
+            transfer.notify_transferor(
+                transfer_state.failure_reason, transfer.clean_up_after_failure
+            )
         else:
             transfer.fail(
-                self.final_status_line(plan.target_call_key) or b"500 Server Internal Error"
+                self.final_status_line(transfer_state.target_call_key)
+                or b"500 Server Internal Error"
             )
 
-    def _negotiate_with_target(self, key: bytes, plan: TransferState) -> None:
+    def _negotiate_with_target(self, key: bytes, transfer_state: TransferState) -> None:
         """Send the re-INVITE that an attended transfer needs in the consultation call `key`."""
         running = self.offer_requests.get(key)
-        if plan.failure_reason:
-            (running or TargetOfferRequest(self.get_or_create_transfer(key), plan)).close(plan)
-        elif running is None or running.renegotiations != plan.renegotiations:
-            TargetOfferRequest(self.get_or_create_transfer(key), plan).send_reinvite()
+        if transfer_state.failure_reason:
+            (running or TargetOfferRequest(self.get_or_create_transfer(key), transfer_state)).close(
+                transfer_state
+            )
+        elif running is None or running.renegotiations != transfer_state.renegotiations:
+            TargetOfferRequest(self.get_or_create_transfer(key), transfer_state).send_reinvite()
 
-    def needs_invite_to_target(self, plan: TransferState) -> bool:
+    def needs_invite_to_target(self, transfer_state: TransferState) -> bool:
         """Return True if a transfer still has to call its target.
 
         That includes sending the INVITE again after a worker crash.
         """
         if (
-            plan.step not in (STEP_STARTING, STEP_CALLING_TARGET, STEP_MOVING_TRANSFEREE)
-            or plan.is_attended
-            or plan.target_ack_cseq
+            transfer_state.step not in (STEP_STARTING, STEP_CALLING_TARGET, STEP_MOVING_TRANSFEREE)
+            or transfer_state.is_attended
+            or transfer_state.target_ack_cseq
         ):
             return False
-        return not self.final_status_line(plan.target_call_key)
+        return not self.final_status_line(transfer_state.target_call_key)
 
     def on_worker_message(self, data: bytes) -> None:
         """Handle an internal message that another worker has sent about a bridged call.
@@ -464,96 +475,106 @@ class BridgeManager(BridgedCalls):
             self.sender.run_due_actions(said)
 
     def on_unmatched_response(self, response: Message) -> bool:
-        """Handle an unmatched response in a bridged call; return True if it was consumed.
+        """Handle a response without a transaction in a bridged call; return True if it was
+        consumed.
 
-        It may belong to a request that the other leg's worker sent in this dialog, and is then
-        passed to that worker. Or it is an unwanted 2xx that a crashed worker would have ended.
+        If the other leg's worker sent the request, the response is passed to that worker. An
+        unwanted 2xx, which a crashed worker should have handled, gets ACK and BYE.
         """
         answer = internalize_response(self.worker.signer, response)
         call_id = internal_call_id(self.worker.signer, answer.call_id)
         if call_id != answer.call_id:
             answer = with_header_values(answer, {CALL_ID: call_id})
         dialog = self.tracker.match_dialog(answer)
-        joint = None if dialog is None else read_bridge(dialog.encoded_record)
+        bridge = None if dialog is None else read_bridge(dialog.encoded_record)
         if (
             dialog is not None
-            and joint is not None
-            and self._is_orphaned_2xx(answer, dialog, joint)
+            and bridge is not None
+            and self._is_orphaned_2xx(answer, dialog, bridge)
         ):
             self.ack_and_bye(dialog.key, answer.to_tag)
             return True
-        if dialog is not None and joint is not None and _is_late_2xx(answer, dialog, joint):
+        if dialog is not None and bridge is not None and _is_late_2xx(answer, dialog, bridge):
             self._reject_late_2xx(answer, dialog)
             return True
         if (
-            joint is not None
-            and joint.partner_key
-            and self.send_to_owning_worker(joint.partner_key, response.data)
+            bridge is not None
+            and bridge.partner_key
+            and self.send_to_owning_worker(bridge.partner_key, response.data)
         ):
             return True
         return dialog is not None and self._ack_orphaned_2xx(answer, dialog)
 
-    def _reject_late_2xx(self, answer: Message, dialog: Dialog) -> None:
+    def _reject_late_2xx(self, response: Message, dialog: Dialog) -> None:
         """Send ACK and BYE for the 2xx of a second callee that answered (RFC 3261 §13.2.2.4).
 
         A retransmission of that 2xx gets only the ACK.
         """
-        leg = dialog.record().find_callee(answer.to_tag)
+        leg = dialog.record().find_callee(response.to_tag)
         if leg is not None and leg.is_confirmed:
-            self.ack_and_bye(dialog.key, answer.to_tag)
+            self.ack_and_bye(dialog.key, response.to_tag)
         else:
-            self.send_ack(CallEnd(dialog.key, dialog.did, answer.to_tag, False), answer.cseq, b"")
+            self.send_ack(
+                CallEnd(dialog.key, dialog.did, response.to_tag, False), response.cseq, b""
+            )
 
-    def _ack_orphaned_2xx(self, answer: Message, dialog: Dialog) -> bool:
+    def _ack_orphaned_2xx(self, response: Message, dialog: Dialog) -> bool:
         """Acknowledge a 2xx to a server-generated re-INVITE whose transaction no longer exists.
 
         The sending worker may have crashed before the ACK left. An UPDATE needs no ACK, but the
         session timer and Contact of its 2xx are stored too. Return False for any other response.
         """
-        hidden = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
-        number = answer.cseq + (0 if hidden is None else hidden.cseq_offset(dialog.from_caller))
+        hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
+        number = response.cseq + (
+            0 if hiding_state is None else hiding_state.cseq_offset(dialog.from_caller)
+        )
         is_first = dialog.from_caller and number == get_u32(dialog.encoded_record, AT_INVITE_CSEQ)
-        method = answer.cseq_method
-        if method not in SESSION_METHODS or not 200 <= answer.status < 300 or is_first:
+        method = response.cseq_method
+        if method not in SESSION_METHODS or not 200 <= response.status < 300 or is_first:
             return False
         calls = [each for each in (dialog, self.find_bridged_dialog(dialog)) if each is not None]
         plans = [read_transfer_state(each.encoded_record) for each in calls]
         if method == "INVITE" and any(
-            plan is not None and plan.step != STEP_BRIDGED for plan in plans
+            transfer_state is not None and transfer_state.step != STEP_BRIDGED
+            for transfer_state in plans
         ):
             return False
         end = CallEnd(dialog.key, dialog.did, current_callee_tag(dialog), not dialog.from_caller)
         leg = dialog.record().find_callee(end.tag) or Leg()
         last = via_branch_seed(end, method, last_sent_cseq(leg, end.is_caller))
         # otherwise it is late or forged
-        if answer.branch == self.worker.signer.via_branch_for_own_request(last):
-            record_reinvite_2xx(self, end, answer)
+        if response.branch == self.worker.signer.via_branch_for_own_request(last):
+            record_reinvite_2xx(self, end, response)
         return method == "UPDATE" or self.send_ack(end, number, b"") is not None
 
-    def _is_orphaned_2xx(self, answer: Message, dialog: Dialog, joint: Bridge) -> bool:
+    def _is_orphaned_2xx(self, response: Message, dialog: Dialog, bridge: Bridge) -> bool:
         """Return True for a 2xx to an INVITE that the server sent for a transfer that is now over.
 
         Nothing else is going to acknowledge such a response.
         """
-        if joint.partner_key or not joint.is_caller_vacant or answer.cseq_method != "INVITE":
+        if bridge.partner_key or not bridge.is_caller_vacant or response.cseq_method != "INVITE":
             return False
-        if self.is_transfer_active(dialog.key, joint.transfer_call_key):
+        if self.is_transfer_active(dialog.key, bridge.transfer_call_key):
             return False
         since_ms = self.worker.wall_ms - dialog.record().answered_ms
         is_waiting = dialog.state == DialogState.CONFIRMED_NA and since_ms > ORPHANED_AFTER_MS
-        return is_waiting and 200 <= answer.status < 300
+        return is_waiting and 200 <= response.status < 300
 
-    def is_transfer_active(self, key: bytes, asked_in: bytes) -> bool:
+    def is_transfer_active(self, key: bytes, transfer_call_key: bytes) -> bool:
         """Return True if the transfer for which the call `key` was made is still in progress."""
-        asking = self.load_dialog(asked_in) if asked_in else None
-        plan = (
+        asking = self.load_dialog(transfer_call_key) if transfer_call_key else None
+        transfer_state = (
             None
             if asking is None or not asking.is_live
             else read_transfer_state(asking.encoded_record)
         )
-        if plan is None or plan.step in (STEP_BRIDGED, STEP_FAILED):
+        if transfer_state is None or transfer_state.step in (STEP_BRIDGED, STEP_FAILED):
             return False
-        return key in (asked_in, plan.target_call_key, plan.moh_call_key)
+        return key in (
+            transfer_call_key,
+            transfer_state.target_call_key,
+            transfer_state.moh_call_key,
+        )
 
     def on_call_ended(self, dialog: Dialog, reason: EndReason) -> None:
         """After the server ended a call, cancel its transfer and end its other leg."""
@@ -561,14 +582,14 @@ class BridgeManager(BridgedCalls):
         self.end_other_leg(dialog, reason)
 
 
-def _is_bye_before_recall(dialog: Dialog, plan: TransferState) -> bool:
+def _is_bye_before_recall(dialog: Dialog, transfer_state: TransferState) -> bool:
     """Return True if the transferor hangs up just as its transfer has failed, and may be called
     back.
 
     Its BYE has then crossed the NOTIFY that reports the failure.
     """
-    is_transferor = bool(plan.transferor_is_caller) == dialog.from_caller
-    return plan.step == STEP_FAILED and is_transferor and may_recall(plan)
+    is_transferor = bool(transfer_state.transferor_is_caller) == dialog.from_caller
+    return transfer_state.step == STEP_FAILED and is_transferor and may_recall(transfer_state)
 
 
 def _reason_lines(bye: Message) -> bytes:
@@ -577,16 +598,16 @@ def _reason_lines(bye: Message) -> bytes:
     return lines if len(lines) <= MAX_REASON_BYTES else b""
 
 
-def _is_late_2xx(answer: Message, dialog: Dialog, joint: Bridge) -> bool:
+def _is_late_2xx(response: Message, dialog: Dialog, bridge: Bridge) -> bool:
     """Return True for a 2xx from a second forked callee, after another one was chosen.
 
     This applies to an INVITE that the server sent itself, such as the one to a transfer target.
     """
-    is_other = bool(joint.is_caller_vacant) and joint.callee_tag not in (
+    is_other = bool(bridge.is_caller_vacant) and bridge.callee_tag not in (
         b"",
         current_callee_tag(dialog),
     )
-    is_taken = answer.cseq_method == "INVITE" and 200 <= answer.status < 300
+    is_taken = response.cseq_method == "INVITE" and 200 <= response.status < 300
     return is_other and is_taken and dialog.from_caller
 
 
@@ -604,8 +625,8 @@ def _on_surplus_callee_request(dialog: Dialog, request: Message) -> int:
 
 def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeManager:
     """Enable transfers and parking on a worker that tracks dialogs."""
-    joints = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
+    bridges = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
     if CallTracker in worker.features:
-        worker.features[CallTracker].bridges = joints
+        worker.features[CallTracker].bridges = bridges
     install_media(worker, worker.features.get(MediaAnchor))  # its hooks also rewrite o= lines
-    return joints
+    return bridges

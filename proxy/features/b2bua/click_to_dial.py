@@ -64,7 +64,7 @@ class ClickToCall(Transfer):
         elif response.status >= 200:
             self.on_2xx(response)
 
-    def refresh_liveness_mark(self) -> None:
+    def refresh_heartbeat(self) -> None:
         """Update the dialog record to show that this worker is still handling the call.
 
         This repeats every second while the first party rings. If it stops, another worker resends
@@ -77,7 +77,7 @@ class ClickToCall(Transfer):
         """Handle the heartbeat timer or one of the transfer's timers."""
         if timer == HEARTBEAT_TIMER:
             self.mark_still_in_progress()
-            self.refresh_liveness_mark()
+            self.refresh_heartbeat()
         else:
             super().on_timer(timer, now)
 
@@ -90,19 +90,19 @@ class ClickToCall(Transfer):
                 self.reject_late_2xx(response, self.invite)
             elif demand is not None and demand.cseq == response.cseq:
                 demand.on_response(response)
-            elif self.acknowledgement is not None:
-                self.acknowledgement.send()
+            elif self.ack_request is not None:
+                self.ack_request.send()
             return
         self.target_tag = tag
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(tag)
         if dialog is None or record is None or leg is None or not extract_sdp(response):
-            self.acknowledgement = self.bridges.ack_and_bye(self.key, tag)
+            self.ack_request = self.bridges.ack_and_bye(self.key, tag)
             self.close()
             return
         number, offer = last_sent_cseq(leg, False), storable_sdp(response)
-        plan = read_transfer_state(dialog.encoded_record)
-        if plan is not None and plan.needs_transferee_offer and offer:
+        transfer_state = read_transfer_state(dialog.encoded_record)
+        if transfer_state is not None and transfer_state.needs_transferee_offer and offer:
             self._call_second_party(number, b"", offer)
             return
         ack = request_for_media_relay(
@@ -115,7 +115,7 @@ class ClickToCall(Transfer):
             lambda seen: self._call_second_party(number, extract_sdp(seen), offer),
         )
 
-    def _call_second_party(self, number: int, answer: bytes, offer: bytes) -> None:
+    def _call_second_party(self, cseq: int, sdp_answer: bytes, offer: bytes) -> None:
         """Start calling the second party of a click-to-call, after the first has answered.
 
         The first party's ACK is sent as part of this step. The second party gets the first one's
@@ -129,37 +129,46 @@ class ClickToCall(Transfer):
             leg = record.find_callee(tag)
             if leg is None or not record.transfer_state:
                 return False
-            plan = TransferState.decode(TransferState.decode(record.transfer_state).next_transfer)
-            plan.callee_tag, plan.interim_answer_sdp, plan.interim_ack_cseq = tag, answer, number
+            transfer_state = TransferState.decode(
+                TransferState.decode(record.transfer_state).next_transfer
+            )
+            (
+                transfer_state.callee_tag,
+                transfer_state.interim_answer_sdp,
+                transfer_state.interim_ack_cseq,
+            ) = tag, sdp_answer, cseq
             leg.sdp = offer
             confirm_leg(leg, record)
             vacate_end(record, CallEnd(record.key, b"", tag, True))
-            store_transfer_state(record, plan)
+            store_transfer_state(record, transfer_state)
             record.next_check_at = self.worker.wall
             return True
 
         if dialog.edit_record(follow):
-            if answer:
+            if sdp_answer:
                 end = CallEnd(self.key, b"", tag, False)
-                self.acknowledgement = self.bridges.build_ack(end, number, answer)
+                self.ack_request = self.bridges.build_ack(end, cseq, sdp_answer)
             self.stop_running_on_worker()
             self.bridges.sender.run_due_actions(self.key)
             self.second_call = self.bridges.transfers.get(self.key)
 
 
-def start_click_to_call(core: ProxyCore, dialog: Dialog, plan: TransferState) -> None:
+def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
     """Call the first party, billing the call to whichever party is a local user."""
     worker = core.worker
-    joints: BridgeManager = worker.features[CallTracker].bridges
-    wanted, here = parse(plan.refer), worker.identity.contact_address(0, b"").partition(b";")[0]
+    bridges: BridgeManager = worker.features[CallTracker].bridges
+    wanted, here = (
+        parse(transfer_state.refer),
+        worker.identity.contact_address(0, b"").partition(b";")[0],
+    )
     invite = with_header_values(wanted, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (here, wanted.branch)})
     user, nowhere = _first_local_user(worker, wanted), parse_address(b"127.0.0.1", 0)
-    started = ClickToCall(joints, dialog.key)
+    started = ClickToCall(bridges, dialog.key)
     started.mark_running_on_worker()
     call = make_billed_request(worker, invite, nowhere, 0, user)
-    AcceptedTransfer(started, plan, invite, user, nowhere).inject_invite(call)
+    AcceptedTransfer(started, transfer_state, invite, user, nowhere).inject_invite(call)
     call.run(core.policy)
-    started.refresh_liveness_mark()
+    started.refresh_heartbeat()
 
 
 def _first_local_user(worker: WorkerContext, invite: Message) -> User | None:

@@ -29,7 +29,7 @@ from proxy.dialog.bridge import (
 )
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.states import EndReason
-from proxy.features.b2bua.attended_transfer import SDP_DIRECTION, inactive_sdp
+from proxy.features.b2bua.attended_transfer import SDP_DIRECTION_PATTERN, inactive_sdp
 from proxy.features.b2bua.messages import AckRequest
 from proxy.features.b2bua.offer_answer import is_sdp_compatible, reusable_sdp_offer
 from proxy.features.b2bua.refer import find_party_leg
@@ -44,7 +44,8 @@ if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
     from proxy.features.b2bua.transfer import Transfer
 
-HOLD_AFTER_S: Final = 1.0  # most phones hold before a transfer, or hang up right after it
+# most phones hold before a transfer, or hang up right after it
+TRANSFEROR_HOLD_DELAY_S: Final = 1.0
 
 
 class MusicOnHold(TimerOwner):
@@ -55,13 +56,13 @@ class MusicOnHold(TimerOwner):
 
     def __init__(self, transfer: Transfer, transferee: CallEnd, key: bytes = b"") -> None:
         self.transfer = transfer
-        self.joints = transfer.bridges
+        self.bridges = transfer.bridges
         self.worker = transfer.worker
         self.transferee = transferee
         self.key = key
         self.call: ServerRequest | None = None  # the INVITE to the media server
         self.media_server_tag = b""  # the media server's tag
-        self.acknowledgement: AckRequest | None = None
+        self.ack_request: AckRequest | None = None
         self.is_reinvite_pending = False  # a re-INVITE to the transferee is pending
         self.deferred_steps: list[Callable[[], None]] = []  # steps deferred until it completes
         self.transferee_sdp = b""  # the transferee's latest SDP
@@ -82,7 +83,7 @@ class MusicOnHold(TimerOwner):
         """Stop handling responses from the media server."""
         self.transferor_reinvite = None
         if self.call is not None:
-            self.joints.loopback.handlers.pop(self.call.message.branch, None)
+            self.bridges.loopback.handlers.pop(self.call.message.branch, None)
 
     # -- the media server -------------------------------------------------------------------------
 
@@ -90,7 +91,7 @@ class MusicOnHold(TimerOwner):
         """Handle a response to the INVITE to the media server."""
         if response.status >= 300:
             if self.call is not None:
-                self.joints.loopback.ack_failure(self.call)
+                self.bridges.loopback.ack_failure(self.call)
             self.skip_media_server()
         elif response.status >= 200:
             self._on_media_server_2xx(response)
@@ -102,8 +103,8 @@ class MusicOnHold(TimerOwner):
         tag gets ACK and BYE.
         """
         if response.to_tag == self.media_server_tag:
-            if self.acknowledgement is not None:
-                self.acknowledgement.send()
+            if self.ack_request is not None:
+                self.ack_request.send()
             return
         if self.media_server_tag:
             self._reject_late_2xx(response)
@@ -111,17 +112,17 @@ class MusicOnHold(TimerOwner):
         if self.defer_if_reinvite_pending(partial(self._on_media_server_2xx, response)):
             return
         self.media_server_tag = response.to_tag
-        _, plan = self.transfer.load_dialog_and_state()
+        _, transfer_state = self.transfer.load_dialog_and_state()
         said, connect = extract_sdp(response), partial(self._connect_media_server, response)
         if (
-            plan is None
-            or plan.step != STEP_CALLING_TARGET
+            transfer_state is None
+            or transfer_state.step != STEP_CALLING_TARGET
             or not said
-            or plan.interim_answer_sdp
-            or plan.bye_pending
+            or transfer_state.interim_answer_sdp
+            or transfer_state.bye_pending
         ):
             connect(b"", b"")
-        elif self.transfer.offer_request is not None and plan.interim_ack_cseq:
+        elif self.transfer.offer_request is not None and transfer_state.interim_ack_cseq:
             go_on = self._block_steps_until(connect)
             own = self.transfer.offer_request.received_sdp
             self.transfer.answer_open_offer(said, lambda: go_on(own, b""))
@@ -134,17 +135,17 @@ class MusicOnHold(TimerOwner):
             response, None if self.call is None else self.call.message
         )
 
-    def _connect_media_server(self, response: Message, raw_sdp: bytes, answer: bytes) -> None:
+    def _connect_media_server(self, response: Message, raw_sdp: bytes, sdp_answer: bytes) -> None:
         """Complete the call to the music-on-hold server with an ACK that has the transferee's SDP
         answer.
 
         If the transferee gave no answer, that call is ended instead.
         """
-        dialog = self.joints.load_dialog(self.key)
+        dialog = self.bridges.load_dialog(self.key)
         if dialog is None:
             return
         if not raw_sdp:
-            self.acknowledgement = self._reject_late_2xx(response)
+            self.ack_request = self._reject_late_2xx(response)
             self.skip_media_server()
             return
         number = [0]
@@ -158,9 +159,9 @@ class MusicOnHold(TimerOwner):
 
         if dialog.edit_record(take):
             end = CallEnd(self.key, b"", self.media_server_tag, False)
-            self.acknowledgement = self.joints.send_ack(end, number[0], answer)
+            self.ack_request = self.bridges.send_ack(end, number[0], sdp_answer)
             self.transferee_sdp = raw_sdp
-            self.worker.layer.timers.start(self.worker.now, HOLD_AFTER_S, self, 0)
+            self.worker.layer.timers.start(self.worker.now, TRANSFEROR_HOLD_DELAY_S, self, 0)
 
     def skip_media_server(self) -> None:
         """Continue the transfer without the music-on-hold server, whose call has failed.
@@ -169,11 +170,13 @@ class MusicOnHold(TimerOwner):
         """
         if self.transfer.answer_open_offer_with_hold(self.skip_media_server):
             return
-        _, plan = self.transfer.load_dialog_and_state()
-        if plan is None or plan.step != STEP_CALLING_TARGET:
+        _, transfer_state = self.transfer.load_dialog_and_state()
+        if transfer_state is None or transfer_state.step != STEP_CALLING_TARGET:
             return
-        self.transfer.set_stored_state_fields(moh_uri=b"", moh_reinvite_cseq=plan.interim_ack_cseq)
-        if plan.transferor_left and not plan.interim_answer_sdp:
+        self.transfer.set_stored_state_fields(
+            moh_uri=b"", moh_reinvite_cseq=transfer_state.interim_ack_cseq
+        )
+        if transfer_state.transferor_left and not transfer_state.interim_answer_sdp:
             self.transfer.control_relay_music(self.transferee, start_music)
 
     # -- transferee and transferor ----------------------------------------------------------------
@@ -182,62 +185,66 @@ class MusicOnHold(TimerOwner):
         """Ask the transferee for an offer, then call `invite` with it (empty if it has none)."""
 
         def offered(said: bytes, offer: bytes) -> None:
-            _, plan = self.transfer.load_dialog_and_state()
-            if plan is None:
+            _, transfer_state = self.transfer.load_dialog_and_state()
+            if transfer_state is None:
                 return
             is_new = offer != b"" and not is_sdp_compatible(
-                plan.sdp_offered_to_target, offer, offer
+                transfer_state.sdp_offered_to_target, offer, offer
             )
             self.transfer.set_stored_state_fields(
                 needs_transferee_offer=int(is_new),
-                interim_ack_cseq=plan.interim_ack_cseq if offer else 0,
+                interim_ack_cseq=transfer_state.interim_ack_cseq if offer else 0,
             )
             self.transfer.start_offer_timer()
             invite(offer)
 
         self.transfer.request_transferee_offer(self._block_steps_until(offered))
 
-    def send_hold_offer(self, offer: bytes, then: SdpCallback) -> None:
+    def send_hold_offer(self, offer: bytes, on_sdp: SdpCallback) -> None:
         """Send the transferee a re-INVITE with an SDP offer that puts it on hold or connects the
         music.
 
-        The offer is stored in the transfer state if it is accepted. The callback `then` gets the
+        The offer is stored in the transfer state if it is accepted. The callback `on_sdp` gets the
         result.
         """
 
         def note(said: bytes, answer: bytes) -> None:
             if said:
                 self.transfer.set_stored_state_fields(moh_offer_sdp=offer)
-            then(said, answer)
+            on_sdp(said, answer)
 
         self._reinvite_transferee("moh_reinvite_cseq", offer, note)
 
-    def refresh_session(self, plan: TransferState, text: bytes) -> None:
+    def refresh_session(self, transfer_state: TransferState, sdp: bytes) -> None:
         """Refresh the transferee's session, unless another re-INVITE is pending."""
         if not self.is_reinvite_pending:
             SessionRefreshReinvite(
-                self.transfer, self.transferee, plan, text, self._block_steps_until(ignore_sdp)
+                self.transfer,
+                self.transferee,
+                transfer_state,
+                sdp,
+                self._block_steps_until(ignore_sdp),
             ).send_reinvite()
 
-    def _reinvite_transferee(self, cseq_field: str, offer: bytes, then: SdpCallback) -> None:
+    def _reinvite_transferee(self, cseq_field: str, offer: bytes, on_sdp: SdpCallback) -> None:
         """Send the transferee a re-INVITE with the SDP `offer`.
 
         `cseq_field` names the `TransferState` field in which the re-INVITE's CSeq is stored.
         """
         Reinvite(
-            self.transfer, self.transferee, cseq_field, offer, self._block_steps_until(then)
+            self.transfer, self.transferee, cseq_field, offer, self._block_steps_until(on_sdp)
         ).send_reinvite()
 
-    def _block_steps_until(self, then: SdpCallback) -> SdpCallback:
-        """Mark a re-INVITE to the transferee as pending, and return the callback for its result.
+    def _block_steps_until(self, on_sdp: SdpCallback) -> SdpCallback:
+        """Postpone the transfer's steps until a re-INVITE to the transferee has completed.
 
-        That callback calls `then`, and afterwards runs the transfer steps that were postponed
-        meanwhile.
+        Return the result callback for that re-INVITE. It calls `on_sdp`, and afterwards runs the
+        postponed steps.
         """
 
         def go_on(said: bytes, answer: bytes) -> None:
             self.is_reinvite_pending = False
-            then(said, answer)
+            on_sdp(said, answer)
             steps, self.deferred_steps = self.deferred_steps, []
             for step in steps:
                 step()
@@ -247,23 +254,30 @@ class MusicOnHold(TimerOwner):
 
     def on_timer(self, timer: int, now: float) -> None:
         """Put the transferor on hold if it is still in the call."""
-        _, plan = self.transfer.load_dialog_and_state()
-        if plan is not None and plan.step == STEP_CALLING_TARGET and plan.has_both_parties:
-            leaver, held = plan.transferor_end(self.transfer.key), inactive_sdp(self.transferee_sdp)
+        _, transfer_state = self.transfer.load_dialog_and_state()
+        if (
+            transfer_state is not None
+            and transfer_state.step == STEP_CALLING_TARGET
+            and transfer_state.has_both_parties
+        ):
+            leaver, held = (
+                transfer_state.transferor_end(self.transfer.key),
+                inactive_sdp(self.transferee_sdp),
+            )
             self.transfer.is_hold_pending = True
             Reinvite(
                 self.transfer, leaver, "transferor_hold_cseq", held, self._on_transferor_held
             ).send_reinvite()
 
-    def _on_transferor_held(self, raw_sdp: bytes, answer: bytes) -> None:
+    def _on_transferor_held(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
         """Note that the transferor's hold re-INVITE has completed, whether accepted or not."""
         self.transfer.is_hold_pending = False
 
-    def reconnect_transferor(self, plan: TransferState) -> None:
+    def reconnect_transferor(self, transfer_state: TransferState) -> None:
         """Reconnect transferee and transferor after the transfer has failed."""
-        if plan.transferor_offer_cseq and self._offer_to_transferor():
+        if transfer_state.transferor_offer_cseq and self._offer_to_transferor():
             return
-        leaver = plan.transferor_end(self.transfer.key)
+        leaver = transfer_state.transferor_end(self.transfer.key)
         self.transferor_reinvite = Reinvite(
             self.transfer, leaver, "transferor_reinvite_cseq", b"", self._on_transferor_offer
         )
@@ -279,7 +293,7 @@ class MusicOnHold(TimerOwner):
             self._reinvite_transferee("return_reinvite_cseq", offer, self._on_transferee_answer)
         elif request is None or not request.is_offer_refused or not self._offer_to_transferor():
             self.transfer.close()
-            self.joints.end_call(self.transfer.key, EndReason.UPSTREAM_BYE)
+            self.bridges.end_call(self.transfer.key, EndReason.UPSTREAM_BYE)
 
     def _offer_to_transferor(self) -> bool:
         """After a failed transfer, send the transferor a re-INVITE with the transferee's SDP.
@@ -287,38 +301,40 @@ class MusicOnHold(TimerOwner):
         This is for a transferor that made no SDP offer when asked. Return False if the transferee's
         SDP is not known.
         """
-        _, plan = self.transfer.load_dialog_and_state()
-        found = self.joints.find_party(self.transferee)
-        if plan is None or found is None:
+        _, transfer_state = self.transfer.load_dialog_and_state()
+        found = self.bridges.find_party(self.transferee)
+        if transfer_state is None or found is None:
             return False
         offer = reusable_sdp_offer(found.dialog, self.transferee)
         side = find_party_leg(found.record, self.transferee)
         if offer and side is not None and self.transferee.key == self.transfer.key:
-            offer = SDP_DIRECTION.sub(b"", side.sdp)  # it has yet to pass this call's media relay
+            offer = SDP_DIRECTION_PATTERN.sub(
+                b"", side.sdp
+            )  # it has yet to pass this call's media relay
         if not offer:
             return False
-        leaver, self.transferor_reinvite = plan.transferor_end(self.transfer.key), None
+        leaver, self.transferor_reinvite = transfer_state.transferor_end(self.transfer.key), None
         Reinvite(
             self.transfer, leaver, "transferor_offer_cseq", offer, self._on_transferor_answer
         ).send_reinvite()
         return True
 
-    def _on_transferor_answer(self, raw_sdp: bytes, answer: bytes) -> None:
+    def _on_transferor_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
         """After a failed transfer, send the transferor's SDP answer to the transferee as an offer.
 
         The call is ended if the transferor gave no answer.
         """
         self._on_transferor_offer(
-            raw_sdp, raw_sdp if self.transferee.key == self.transfer.key else answer
+            raw_sdp, raw_sdp if self.transferee.key == self.transfer.key else sdp_answer
         )
 
-    def _on_transferee_answer(self, raw_sdp: bytes, answer: bytes) -> None:
+    def _on_transferee_answer(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
         """Finish reconnecting transferor and transferee after a failed transfer.
 
         The transferee's SDP answer goes into the ACK to the transferor, and the transfer is closed.
         """
         if self.transferor_reinvite is not None:
             self.transferor_reinvite.send_ack(
-                answer or inactive_sdp(self.transferor_reinvite.received_sdp)
+                sdp_answer or inactive_sdp(self.transferor_reinvite.received_sdp)
             )
         self.transfer.close()

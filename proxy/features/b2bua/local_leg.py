@@ -24,7 +24,7 @@ from proxy.dialog.deadlines import TRANSFER_RECHECK_S, is_parked_call_unacked
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import LEG_TAG
-from proxy.dialog.profiles import PARKED
+from proxy.dialog.profiles import PARKED_PROFILE
 from proxy.dialog.record import read_leg_string
 from proxy.features.b2bua.messages import request_for_media_relay
 from proxy.features.b2bua.sdp_origin import with_next_version
@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.bridged_calls import BridgedCalls
 
 REJECTED_METHODS: Final = ("REFER", "SUBSCRIBE")
-Respond = Callable[[Message], None]
+SendResponseCallback = Callable[[Message], None]
 ResponseHandler = Callable[[Message], bool]
 
 
@@ -84,11 +84,11 @@ class LocalCallee:
         if request.answered == 200:  # otherwise the call ends with the policy, freeing its slot
             relay.dialog = None
 
-    def on_in_dialog_request(self, relay: Relay, dialog: Dialog, ours: Dialog) -> int:
+    def on_in_dialog_request(self, relay: Relay, dialog: Dialog, local_dialog: Dialog) -> int:
         """Handle an in-dialog request to the built-in UAS and return the response status.
 
-        `ours` is the dialog in which this server is the callee. `dialog`, in which the request
-        arrived, is either that dialog or one bridged to it.
+        `local_dialog` is the dialog in which this server is the callee. `dialog`, in which the
+        request arrived, is either that dialog or one bridged to it.
         """
         message = relay.message
         if message.method in REJECTED_METHODS:
@@ -101,16 +101,16 @@ class LocalCallee:
             return 500
         dialog.on_in_dialog_request(message)
         media, send = get_sdp_rewriter(self.worker, dialog), partial(self._send_200, request)
-        self._accept_request(request, dialog, ours, media, send)
+        self._accept_request(request, dialog, local_dialog, media, send)
         return 200
 
     def _accept_request(
         self,
         request: ServerRequest,
         dialog: Dialog,
-        ours: Dialog,
+        local_dialog: Dialog,
         media: MediaAnchor | None,
-        respond: Respond,
+        respond: SendResponseCallback,
     ) -> None:
         """Accept an INVITE or UPDATE for the built-in UAS, and pass the 200 response to `respond`.
 
@@ -128,7 +128,7 @@ class LocalCallee:
         )
 
         def reply(seen: Message) -> None:
-            said = self._build_200(built, extract_sdp(seen), ours, relay.listener)
+            said = self._build_200(built, extract_sdp(seen), local_dialog, relay.listener)
             _via_media_relay(media, dialog, unhide_response(self.worker, said), tell)
 
         def tell(said: Message) -> None:
@@ -141,14 +141,16 @@ class LocalCallee:
 
         _via_media_relay(media, dialog, request.message, reply)
 
-    def _build_200(self, request: Message, offer: bytes, ours: Dialog, listener: int) -> Message:
+    def _build_200(
+        self, request: Message, offer: bytes, local_dialog: Dialog, listener: int
+    ) -> Message:
         """Build the 200 response to a request, with SDP where one is required."""
-        parked = read_parking_state(ours.encoded_record) or ParkingState()
+        parked = read_parking_state(local_dialog.encoded_record) or ParkingState()
         identity, media = self.worker.identity, self.worker.features.get(MediaAnchor)
         headers, body = b"Contact: <sip:%b>\r\n" % identity.contact_address(listener, b""), b""
         headers += parked.connected_line
         if offer or request.method == "INVITE":
-            has_music = media is not None and bool(media.music) and is_media_anchored(ours)
+            has_music = media is not None and bool(media.music) and is_media_anchored(local_dialog)
             # a retrieving party gets audio soon
             is_heard = has_music or bool(parked.retrieved_call_key)
             body = build_placeholder_sdp(
@@ -201,7 +203,7 @@ class LocalCallee:
         record: DialogRecord,
         leg: Leg,
         method: str,
-        number: int,
+        cseq: int,
         body: bytes,
         on_response: ResponseHandler | None = None,
     ) -> None:
@@ -215,7 +217,7 @@ class LocalCallee:
         if method == "ACK":
             self.start_music_or_retrieval(dialog)
         elif method == "INVITE" and on_response is not None:
-            asked = request_for_media_relay(record, leg, False, method, number, body)
+            asked = request_for_media_relay(record, leg, False, method, cseq, body)
             on_response(self._build_200(asked, body, dialog, 0))
         elif method == "BYE" and dialog.is_live:
             if MediaAnchor in self.worker.features:
@@ -223,10 +225,9 @@ class LocalCallee:
             free_parking_slot(dialog)
 
     def start_music_or_retrieval(self, dialog: Dialog) -> None:
-        """Start what a caller waits for after the built-in UAS has answered its call.
+        """Start music on hold for a parked caller, or continue the retrieval of a parked call.
 
-        A parked caller gets music on hold. For a caller who is retrieving a parked call, the
-        retrieval continues.
+        This runs after the server itself has answered the call as the UAS.
         """
         parked = read_parking_state(dialog.encoded_record)
         if parked is not None and parked.retrieved_call_key:
@@ -241,12 +242,12 @@ class Retransmitted2xx(TimerOwner):
     def __init__(
         self,
         registry: dict[bytes, Retransmitted2xx],
-        name: bytes,
+        invite_key: bytes,
         datagram: bytes,
         server: Transaction,
     ) -> None:
-        self.registry = registry  # retransmission stops when the entry is removed
-        self.name = name
+        self.pending_by_key = registry  # retransmission stops when the entry is removed
+        self.name = invite_key
         self.datagram = datagram
         self.server = server
         self.elapsed_s: float = server.layer.t1
@@ -254,10 +255,10 @@ class Retransmitted2xx(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the 2xx, unless it was acknowledged or 64*T1 has passed."""
         layer = self.server.layer
-        if self.registry.get(self.name) is not self:
+        if self.pending_by_key.get(self.name) is not self:
             return
         if self.elapsed_s >= layer.transaction_timeout:
-            del self.registry[self.name]
+            del self.pending_by_key[self.name]
             return
         layer.send_stateless(self.datagram, self.server.address, self.server.listener)
         pause = min(self.elapsed_s + layer.t1, layer.t2)  # twice the previous interval
@@ -266,7 +267,7 @@ class Retransmitted2xx(TimerOwner):
 
 
 def _via_media_relay(
-    media: MediaAnchor | None, dialog: Dialog, message: Message, callback: Respond
+    media: MediaAnchor | None, dialog: Dialog, message: Message, callback: SendResponseCallback
 ) -> None:
     """Pass a message through the call's media relay, if any, then call `callback` with it."""
     if media is None or not media.rewrite_sdp(
@@ -297,7 +298,7 @@ def free_parking_slot(dialog: Dialog) -> None:
     """Clear a dialog's parking state and free its slot."""
     dialog.edit_record(partial(store_parking_state, parked=None))
     for name, value in dialog.profiles():
-        if name == PARKED:
+        if name == PARKED_PROFILE:
             dialog.leave_profile(name, value)
 
 

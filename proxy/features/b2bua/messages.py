@@ -20,14 +20,14 @@ DUMMY_VIA: Final = b"Via: SIP/2.0/UDP 127.0.0.1;branch=z9hG4bK-engine\r\n"
 
 
 def request_for_media_relay(
-    record: DialogRecord, leg: Leg, to_caller: bool, method: str, number: int, body: bytes
+    record: DialogRecord, leg: Leg, to_caller: bool, method: str, cseq: int, body: bytes
 ) -> Message:
     """Build an in-dialog request that is only passed to the media relay, never sent."""
     side = record.caller if to_caller else leg
     content = RequestContent(b"", body)
     return parse(
         build_in_dialog_request(
-            record, leg, to_caller, method, number, routing_to_party(side), DUMMY_VIA, content
+            record, leg, to_caller, method, cseq, routing_to_party(side), DUMMY_VIA, content
         )
     )
 
@@ -44,7 +44,9 @@ class AckRequest(ClientRequest):
     def _send(self, address: Address) -> None:
         identity = self.worker.identity
         listener = identity.select_listener(address, self.preferred_listener, 0)
-        if listener >= 0 and (self.may_reach is None or self.may_reach(address)):
+        if listener >= 0 and (
+            self.is_destination_allowed is None or self.is_destination_allowed(address)
+        ):
             here = identity.contact_address(listener, self.our_name)
             datagram = self.build("ACK", self._via(listener, b"ACK"), here)
             self.worker.layer.send_stateless(datagram, address, listener)

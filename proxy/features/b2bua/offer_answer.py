@@ -18,7 +18,11 @@ from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.bridge import STEP_UPDATING_TARGET, CallEnd, TransferState
 from proxy.dialog.dialog import Dialog
-from proxy.features.b2bua.attended_transfer import SDP_DIRECTION, continues_hold, inactive_sdp
+from proxy.features.b2bua.attended_transfer import (
+    SDP_DIRECTION_PATTERN,
+    continues_hold,
+    inactive_sdp,
+)
 from proxy.features.b2bua.bridged_media import has_media_relay, rewrite_sdp_for_leg
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.messages import request_for_media_relay
@@ -39,14 +43,14 @@ REQUEST_PENDING: Final = 491
 MAX_RENEGOTIATIONS: Final = 4  # two parties may each change their port in every answer
 
 
-def reusable_sdp_offer(dialog: Dialog, end: CallEnd) -> bytes:
+def reusable_sdp_offer(dialog: Dialog, call_end: CallEnd) -> bytes:
     """Return a party's latest SDP as an offer for another call; empty if it is not reusable."""
     record = dialog.record()
     if has_media_relay(dialog):
-        tag = dialog_caller_tag(dialog) if end.is_caller else end.tag
+        tag = dialog_caller_tag(dialog) if call_end.is_caller else call_end.tag
         text = load_media_session(dialog).sides.get(tag, PartySdp()).sent
     else:
-        side = find_party_leg(record, end)
+        side = find_party_leg(record, call_end)
         text = b"" if side is None else side.sdp
     places = parse_sdp(text).addresses
     if (
@@ -55,17 +59,18 @@ def reusable_sdp_offer(dialog: Dialog, end: CallEnd) -> bytes:
         or not set(places).isdisjoint(NULL_ADDRESSES)
     ):
         return b""
-    return SDP_DIRECTION.sub(b"", text)  # the party may be on hold
+    return SDP_DIRECTION_PATTERN.sub(b"", text)  # the party may be on hold
 
 
-def is_sdp_compatible(current: bytes, offered: bytes, chosen: bytes) -> bool:
-    """Return True if a party's new SDP `current` can be used without renegotiating with its peer.
+def is_sdp_compatible(current_sdp: bytes, offered_sdp: bytes, peer_answer: bytes) -> bool:
+    """Return True if a party's new SDP `current_sdp` can be used without renegotiating with its
+    peer.
 
-    `offered` is the party's earlier SDP, which the peer was offered, and `chosen` the peer's
-    answer. The new SDP must have the same addresses and transport as the first, and all codecs of
-    the second.
+    `offered_sdp` is the party's earlier SDP, which the peer was offered, and `peer_answer` the
+    peer's answer. The new SDP must have the same addresses and transport as the first, and all
+    codecs of the second.
     """
-    streams = [parse_sdp(each).streams for each in (current, offered, chosen)]
+    streams = [parse_sdp(each).streams for each in (current_sdp, offered_sdp, peer_answer)]
     if len({len(each) for each in streams}) > 1:
         return False
     for now, before, other in zip(*streams, strict=True):
@@ -91,11 +96,11 @@ def is_valid_sdp_answer(sdp: bytes, offer: bytes) -> bool:
     return taken == offered != [] and {*RTPMAP.findall(sdp)} == {*RTPMAP.findall(offer)}
 
 
-def has_media_address_changed(sdp: bytes, before: bytes) -> bool:
+def has_media_address_changed(sdp: bytes, previous_sdp: bytes) -> bool:
     """Return True if two SDPs differ in any media address or port."""
     places = [
         [(stream.port, stream.address) for stream in parse_sdp(each).streams]
-        for each in (sdp, before)
+        for each in (sdp, previous_sdp)
     ]
     return places[0] != places[1]
 
@@ -112,8 +117,8 @@ class TransfereeOfferRequest(Reinvite):
         super().__init__(transfer, moved, "interim_ack_cseq", b"", on_sdp)
         self.is_answered = False
 
-    def send_answer(self, text: bytes, then: Callable[[], None]) -> bool:
-        """Send the ACK that answers the transferee's SDP offer with the SDP `text`.
+    def send_answer(self, sdp: bytes, on_done: Callable[[], None]) -> bool:
+        """Send the ACK that answers the transferee's SDP offer with the SDP `sdp`.
 
         Return False if no offer is waiting for an answer or the call is gone.
         """
@@ -126,11 +131,11 @@ class TransfereeOfferRequest(Reinvite):
 
         def send(message: Message) -> None:
             self.send_ack(extract_sdp(message))
-            then()
+            on_done()
 
         said = self.received_sdp or (record.caller if self.end.is_caller else leg).sdp
         ack = request_for_media_relay(
-            record, leg, self.end.is_caller, "ACK", self.cseq, text or inactive_sdp(said)
+            record, leg, self.end.is_caller, "ACK", self.cseq, sdp or inactive_sdp(said)
         )
         rewrite_sdp_for_leg(self.transfer.worker, dialog, ack, send)
         return True
@@ -167,15 +172,17 @@ def _offer_to_transferee(transfer: Transfer, **values: int) -> None:
 class TransfereeReinvite(Reinvite):
     """The re-INVITE that gives the transferee the transfer target's SDP."""
 
-    def __init__(self, transfer: Transfer, moved: CallEnd, plan: TransferState) -> None:
+    def __init__(self, transfer: Transfer, moved: CallEnd, transfer_state: TransferState) -> None:
         super().__init__(
             transfer,
             moved,
             "transferee_reinvite_cseq",
-            plan.target_sdp,
+            transfer_state.target_sdp,
             partial(_on_transferee_gone, transfer),
         )
-        self.connected_line = connected_line_header(transfer.bridges.tracker, plan.target_end)
+        self.connected_line = connected_line_header(
+            transfer.bridges.tracker, transfer_state.target_end
+        )
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status: continue, fail the transfer, or back off after glare."""
@@ -192,7 +199,7 @@ class TransfereeReinvite(Reinvite):
             self.transfer.abort_after_answer(b"%d %b" % (reply.status, reply.reason))
 
 
-def _on_transferee_gone(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None:
+def _on_transferee_gone(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
     """Fail the transfer with 481 because the transferee has hung up."""
     transfer.abort_after_answer(b"481 Call/Transaction Does Not Exist")
 
@@ -203,81 +210,81 @@ class TargetReinvite(Reinvite):
     It is needed if the transferee's answer differs from the SDP that the target was first offered.
     """
 
-    def __init__(self, transfer: Transfer, plan: TransferState) -> None:
+    def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
         super().__init__(
             transfer,
-            plan.target_end,
+            transfer_state.target_end,
             "target_reinvite_cseq",
-            plan.transferee_updated_sdp,
+            transfer_state.transferee_updated_sdp,
             partial(_on_target_answer, transfer),
         )
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status; after glare, back off and retry."""
-        _, plan = self.transfer.load_dialog_and_state()
-        if plan is None or plan.step != STEP_UPDATING_TARGET:
+        _, transfer_state = self.transfer.load_dialog_and_state()
+        if transfer_state is None or transfer_state.step != STEP_UPDATING_TARGET:
             return
         if status != REQUEST_PENDING:
             super().on_final_status(status)
         elif not self.transfer.answer_open_offer(
-            plan.target_sdp, self.transfer.back_off_after_glare
+            transfer_state.target_sdp, self.transfer.back_off_after_glare
         ):
             self.transfer.back_off_after_glare()
 
 
-def update_target_sdp(transfer: Transfer, text: bytes) -> None:
+def update_target_sdp(transfer: Transfer, sdp: bytes) -> None:
     """Send the transfer target a re-INVITE because the transferee has changed its SDP.
 
     In an attended transfer, the target is asked for a new offer instead. The transfer fails after
     too many such renegotiations.
     """
-    _, plan = transfer.load_dialog_and_state()
-    if plan is not None and plan.renegotiations >= MAX_RENEGOTIATIONS:
-        transfer.set_stored_state_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
+    _, transfer_state = transfer.load_dialog_and_state()
+    if transfer_state is not None and transfer_state.renegotiations >= MAX_RENEGOTIATIONS:
+        transfer.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
         transfer.abort_after_answer(b"488 Not Acceptable Here")
-    elif plan is not None and plan.is_attended:
+    elif transfer_state is not None and transfer_state.is_attended:
         transfer.advance_state_machine(
             TransferEvent.TARGET_OFFER_NEEDED,
             target_sdp=b"",
             sdp_offered_to_target=b"",
-            accepted_target_sdp=plan.target_sdp,
-            transferee_updated_sdp=text,
-            renegotiations=plan.renegotiations + 1,
+            accepted_target_sdp=transfer_state.target_sdp,
+            transferee_updated_sdp=sdp,
+            renegotiations=transfer_state.renegotiations + 1,
         )
         transfer.target_tag = b""
         transfer.continue_attended_transfer()
-    elif plan is not None:
-        plan.transferee_updated_sdp = text
+    elif transfer_state is not None:
+        transfer_state.transferee_updated_sdp = sdp
         transfer.advance_state_machine(
             TransferEvent.TRANSFEREE_CHANGED_SDP,
-            transferee_updated_sdp=text,
+            transferee_updated_sdp=sdp,
             target_reinvite_cseq=0,
-            renegotiations=plan.renegotiations + 1,
+            renegotiations=transfer_state.renegotiations + 1,
         )
-        TargetReinvite(transfer, plan).send_reinvite()
+        TargetReinvite(transfer, transfer_state).send_reinvite()
 
 
-def _on_target_answer(transfer: Transfer, raw_sdp: bytes, answer: bytes) -> None:
+def _on_target_answer(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
     """Handle the transfer target's SDP answer to the transferee's changed SDP.
 
     The two calls are bridged, unless the target has changed its media address, which needs another
     renegotiation.
     """
-    _, plan = transfer.load_dialog_and_state()
-    if plan is None:
+    _, transfer_state = transfer.load_dialog_and_state()
+    if transfer_state is None:
         return
-    join = partial(transfer.start_bridging, plan.target_ack_cseq, b"")
-    if not answer:
+    join = partial(transfer.start_bridging, transfer_state.target_ack_cseq, b"")
+    if not sdp_answer:
         transfer.abort_after_answer(b"488 Not Acceptable Here")
-    elif transfer.answer_open_offer(answer, join):
+    elif transfer.answer_open_offer(sdp_answer, join):
         return
-    elif has_media_address_changed(answer, plan.target_sdp):
+    elif has_media_address_changed(sdp_answer, transfer_state.target_sdp):
         transfer.advance_state_machine(
             TransferEvent.TARGET_CHANGED_SDP,
             transferee_reinvite_cseq=0,
             needs_transferee_offer=1,
-            target_sdp=answer,
-            sdp_offered_to_target=plan.transferee_updated_sdp,
+            target_sdp=sdp_answer,
+            sdp_offered_to_target=transfer_state.transferee_updated_sdp,
         )
         transfer.retry_transferee_reinvite()
     else:

@@ -31,7 +31,7 @@ from proxy.dialog.deadlines import confirm_without_ack
 from proxy.dialog.decoded import DialogRecord
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import caller_account
-from proxy.dialog.profiles import PARKED
+from proxy.dialog.profiles import PARKED_PROFILE
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rejection_sources import LIMIT
 from proxy.dialog.states import DialogState, EndReason
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
     from proxy.features.b2bua.bridges import BridgeManager
 
-BUSY: Final = 486
+STATUS_BUSY_HERE: Final = 486
 ON_HANG_UP_ORIGIN: Final = b"on_hang_up"  # recorded instead of the transferor
 MAX_PARK_SECONDS: Final = 86_400
 NO_TIMEOUT_S: Final = 10 * 365 * MAX_PARK_SECONDS
@@ -70,8 +70,8 @@ def park(request: ProxyRequest, place: bytes, seconds: int, back_to: bytes, musi
     if dialog is None:
         return True
     aor = _slot_aor(request, place)
-    if not dialog.join_profile(PARKED, aor, 1):
-        request.fallback_status, request.refuser = BUSY, LIMIT + PARKED
+    if not dialog.join_profile(PARKED_PROFILE, aor, 1):
+        request.fallback_status, request.refuser = STATUS_BUSY_HERE, LIMIT + PARKED_PROFILE
         return False
     until = request.worker.wall + seconds
     parked = ParkingState(b"", aor, seconds, until, back_to)
@@ -98,13 +98,13 @@ def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
         dialog.edit_record(partial(store_parking_state, parked=parked))
 
 
-async def retrieve_parked_call(request: ProxyRequest, place: bytes, strangers: bool) -> bool:
-    """Connect the caller to the call parked in the slot `place`; False if the slot is empty."""
+async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_anyone: bool) -> bool:
+    """Connect the caller to the call parked in the slot `slot_name`; False if the slot is empty."""
     taker = await authenticate(request) if needs_authentication(request) else None
-    if reject_unauthorized_pickup(request, taker, strangers):
+    if reject_unauthorized_pickup(request, taker, allow_anyone):
         return True
-    joints: BridgeManager = _require_call_tracker(request).bridges
-    waiting, message = _find_parked_call(joints, _slot_aor(request, place)), request.message
+    bridges: BridgeManager = _require_call_tracker(request).bridges
+    waiting, message = _find_parked_call(bridges, _slot_aor(request, slot_name)), request.message
     if waiting is None or waiting.key == dialog_key(message.call_id, message.from_tag):
         return False  # or it holds this very call, whose INVITE is being rerun after a worker crash
     dialog = _create_waiting_dialog(request)
@@ -116,8 +116,8 @@ async def retrieve_parked_call(request: ProxyRequest, place: bytes, strangers: b
         wanted.offer_sdp, wanted.answer_sdp = offer, told
     if request.is_from_us:
         parked_party = CallEnd(waiting.key, waiting.did, b"", True)
-        wanted.connected_line = connected_line_header(joints.tracker, parked_party)
-    joints.local_callee.answer_call(request, dialog, wanted)
+        wanted.connected_line = connected_line_header(bridges.tracker, parked_party)
+    bridges.local_callee.answer_call(request, dialog, wanted)
     return True
 
 
@@ -150,16 +150,16 @@ def _slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
     return domains.aor_key_for_uri(parse_uri(uri_with(request.uri, slot, None, None)))
 
 
-def _find_parked_call(joints: BridgeManager, slot: bytes) -> Dialog | None:
+def _find_parked_call(bridges: BridgeManager, slot: bytes) -> Dialog | None:
     """Return the dialog of the call that is parked in a slot, or None.
 
     A call that is already being retrieved, or that belongs to another node, is not returned.
     """
-    store = joints.tracker.store
-    key = store.profiles.make_table_key(PARKED, slot)
+    store = bridges.tracker.store
+    key = store.profiles.make_table_key(PARKED_PROFILE, slot)
     for hash32 in store.profiles.table.list_dialog_hashes(key):
         for name, _, _ in store.table.bucket_records(hash32):
-            found = joints.load_dialog(name)
+            found = bridges.load_dialog(name)
             if (
                 found is None
                 or not found.is_live
@@ -169,8 +169,8 @@ def _find_parked_call(joints: BridgeManager, slot: bytes) -> Dialog | None:
             parked = read_parking_state(found.encoded_record)
             if parked is None or parked.slot != slot:
                 continue
-            plan = read_transfer_state(found.encoded_record)
-            if plan is not None and not plan.is_caller_replaced(name):
+            transfer_state = read_transfer_state(found.encoded_record)
+            if transfer_state is not None and not transfer_state.is_caller_replaced(name):
                 continue
             # otherwise it is still ringing at the media server
             if _waiting_callee_tag(found.record(), parked):
@@ -178,44 +178,49 @@ def _find_parked_call(joints: BridgeManager, slot: bytes) -> Dialog | None:
     return None
 
 
-def _is_parking_in_progress(joints: BridgeManager, dialog: Dialog) -> bool:
+def _is_parking_in_progress(bridges: BridgeManager, dialog: Dialog) -> bool:
     """Return True while the transfer that parks a call is still in progress."""
-    plan, joint = read_transfer_state(dialog.encoded_record), read_bridge(dialog.encoded_record)
-    if plan is not None:
-        return plan.is_caller_replaced(dialog.key)
-    if joint is None:
+    transfer_state, bridge = (
+        read_transfer_state(dialog.encoded_record),
+        read_bridge(dialog.encoded_record),
+    )
+    if transfer_state is not None:
+        return transfer_state.is_caller_replaced(dialog.key)
+    if bridge is None:
         return False
-    return joints.is_transfer_active(
-        dialog.key, joint.transfer_call_key
-    ) or joints.is_being_transferred(dialog.key)
+    return bridges.is_transfer_active(
+        dialog.key, bridge.transfer_call_key
+    ) or bridges.is_being_transferred(dialog.key)
 
 
-def _parked_party_sdp(waiting: Dialog) -> bytes:
+def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
     """Return the parked party's latest SDP as an offer for another call; empty if it is not
     reusable.
     """
-    parked = read_parking_state(waiting.encoded_record) or ParkingState()
-    tag = _waiting_callee_tag(waiting.record(), parked)
-    return reusable_sdp_offer(waiting, CallEnd(waiting.key, waiting.did, tag, True))
+    parked = read_parking_state(parked_dialog.encoded_record) or ParkingState()
+    tag = _waiting_callee_tag(parked_dialog.record(), parked)
+    return reusable_sdp_offer(
+        parked_dialog, CallEnd(parked_dialog.key, parked_dialog.did, tag, True)
+    )
 
 
-def run_parking_actions(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
+def run_parking_actions(bridges: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
     """Take the next step for a call that is parked or is retrieving a parked call.
 
     If its ACK was lost, the call is treated as confirmed. A retrieving call is bridged to the
     parked one. A parked call whose time is up is transferred back (recall), or ended if there is no
     recall target.
     """
-    if joints.local_callee.has_missed_ack(dialog, parked):
+    if bridges.local_callee.has_missed_ack(dialog, parked):
         dialog.edit_record(_confirm_without_ack)
-        joints.local_callee.start_music_or_retrieval(dialog)
+        bridges.local_callee.start_music_or_retrieval(dialog)
     elif parked.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
-            _bridge_parked_call(joints, dialog, parked)
-    elif parked.expires_at > joints.worker.wall or _is_parking_in_progress(joints, dialog):
+            _bridge_parked_call(bridges, dialog, parked)
+    elif parked.expires_at > bridges.worker.wall or _is_parking_in_progress(bridges, dialog):
         return
-    elif not start_recall(joints, dialog, parked):
-        joints.sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
+    elif not start_recall(bridges, dialog, parked):
+        bridges.sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
 
 
 def _confirm_without_ack(record: DialogRecord) -> bool:
@@ -224,34 +229,36 @@ def _confirm_without_ack(record: DialogRecord) -> bool:
     return True
 
 
-def start_recall(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> bool:
+def start_recall(bridges: BridgeManager, dialog: Dialog, parked: ParkingState) -> bool:
     """Transfer a waiting caller to its recall target, by default the user who parked the call.
 
     Return False if there is no such target.
     """
-    target, wall = parked.recall_uri or parking_user_uri(dialog.record()), joints.worker.wall
+    target, wall = parked.recall_uri or parking_user_uri(dialog.record()), bridges.worker.wall
     if not target:
         return False
     name = b"parked %b %d" % (dialog.key, parked.expires_at)
-    chance = joints.worker.signer.via_branch_for_own_request(name)[len(BRANCH_COOKIE) :]
+    chance = bridges.worker.signer.via_branch_for_own_request(name)[len(BRANCH_COOKIE) :]
     leaver = CallEnd(dialog.key, dialog.did, _waiting_callee_tag(dialog.record(), parked), False)
-    plan = make_server_initiated_transfer(leaver, target, chance, parked.slot or ON_HANG_UP_ORIGIN)
+    transfer_state = make_server_initiated_transfer(
+        leaver, target, chance, parked.slot or ON_HANG_UP_ORIGIN
+    )
     parked.expires_at = wall + parked.recall_after_s
 
     def call(record: DialogRecord) -> bool:
         if record.transfer_state or not record.parking_state:
             return False
         record.parking_state, record.next_check_at = parked.encode(), wall
-        store_transfer_state(record, plan)
+        store_transfer_state(record, transfer_state)
         return True
 
     if dialog.edit_record(call):
-        joints.sender.run_due_actions(dialog.key)
+        bridges.sender.run_due_actions(dialog.key)
     return True
 
 
 def _waiting_callee_tag(record: DialogRecord, parked: ParkingState) -> bytes:
-    """Return the To tag of a parked call, from this server itself or the music-on-hold server."""
+    """Return the To tag of a parked call's callee: this server or the music-on-hold server."""
     return parked.local_tag or next((leg.tag for leg in record.callees if leg.is_confirmed), b"")
 
 
@@ -266,35 +273,38 @@ def parking_user_uri(record: DialogRecord) -> bytes:
     return b"sip:" + account if account else record.from_uri
 
 
-def _bridge_parked_call(joints: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
+def _bridge_parked_call(bridges: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
     """Start connecting a parked call to the call that retrieves it.
 
     If the parked call is no longer available, the retrieving call is ended.
     """
-    waiting = joints.load_dialog(parked.retrieved_call_key)
+    waiting = bridges.load_dialog(parked.retrieved_call_key)
     there = None if waiting is None else read_parking_state(waiting.encoded_record)
     if waiting is not None and waiting.is_live and there is not None:
-        if _is_parking_in_progress(joints, waiting):
+        if _is_parking_in_progress(bridges, waiting):
             return  # the retrieving call stays due and is retried
         tag = _waiting_callee_tag(waiting.record(), there)
-        plan = TransferState(
+        transfer_state = TransferState(
             STEP_AWAITING_OFFER,
             callee_tag=tag,
             suppress_notify=1,
             is_attended=1,
             target_call_key=dialog.key,
         )
-        plan.target_call_tag, plan.target_is_caller = parked.local_tag, 1
-        plan.target_sdp, plan.sdp_offered_to_target = parked.offer_sdp, parked.answer_sdp
+        transfer_state.target_call_tag, transfer_state.target_is_caller = parked.local_tag, 1
+        transfer_state.target_sdp, transfer_state.sdp_offered_to_target = (
+            parked.offer_sdp,
+            parked.answer_sdp,
+        )
 
         def want(record: DialogRecord) -> bool:
             if record.transfer_state:
                 return TransferState.decode(record.transfer_state).target_call_key == dialog.key
-            record.next_check_at = joints.worker.wall
-            store_transfer_state(record, plan)
+            record.next_check_at = bridges.worker.wall
+            store_transfer_state(record, transfer_state)
             return True
 
         if waiting.edit_record(want):
-            joints.notify_owning_worker(waiting.key)
+            bridges.notify_owning_worker(waiting.key)
             return
-    joints.sender.end_call(dialog, EndReason.UPSTREAM_BYE)
+    bridges.sender.end_call(dialog, EndReason.UPSTREAM_BYE)

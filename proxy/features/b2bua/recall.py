@@ -18,24 +18,29 @@ from proxy.sip.message import parse
 RECALL_ORIGIN: Final = b"recall"  # recorded instead of the transferor
 
 
-def may_recall(plan: TransferState) -> bool:
-    """Return True if the transferor is to be called back when it has hung up and its transfer
-    fails.
+def may_recall(transfer_state: TransferState) -> bool:
+    """Return True if a transferor who has hung up is to be called back when the transfer fails.
 
     That applies to a local user's blind transfer whose target has not answered. A PBX or a carrier
-    has no address at which the same person is certain to be reached.
+    is not called back, because a new call to it might reach a different person.
     """
-    is_blind = not plan.command and not plan.is_attended and not plan.target_call_tag
-    is_declined = plan.cancel_on_hangup or plan.release_transferor  # by the policy
-    is_returning = plan.transferor_reinvite_cseq > 0
+    is_blind = (
+        not transfer_state.command
+        and not transfer_state.is_attended
+        and not transfer_state.target_call_tag
+    )
+    is_declined = (
+        transfer_state.cancel_on_hangup or transfer_state.release_transferor
+    )  # by the policy
+    is_returning = transfer_state.transferor_reinvite_cseq > 0
     return (
         is_blind
-        and bool(plan.billed_user)
-        and not (is_declined or is_returning or plan.bye_pending)
+        and bool(transfer_state.billed_user)
+        and not (is_declined or is_returning or transfer_state.bye_pending)
     )
 
 
-def recall_plan(signer: Signer, key: bytes, failed: TransferState) -> TransferState:
+def build_recall_state(signer: Signer, key: bytes, failed: TransferState) -> TransferState:
     """Build the state of a transfer that takes the transferee back to the transferor.
 
     It follows the failed transfer `failed` in the dialog `key`. Music on hold keeps playing.
@@ -46,13 +51,16 @@ def recall_plan(signer: Signer, key: bytes, failed: TransferState) -> TransferSt
         len(BRANCH_COOKIE) :
     ]
     shown = parse(failed.refer).header(TO) or b""
-    plan = make_server_initiated_transfer(
+    transfer_state = make_server_initiated_transfer(
         failed.transferor_end(key), user_uri(user), token, RECALL_ORIGIN, shown
     )
-    plan.billed_user, plan.transferor_left = failed.billed_user, 1
-    plan.moh_call_key, plan.moh_offer_sdp = failed.moh_call_key, failed.moh_offer_sdp
-    plan.moh_reinvite_cseq = failed.moh_reinvite_cseq
+    transfer_state.billed_user, transfer_state.transferor_left = failed.billed_user, 1
+    transfer_state.moh_call_key, transfer_state.moh_offer_sdp = (
+        failed.moh_call_key,
+        failed.moh_offer_sdp,
+    )
+    transfer_state.moh_reinvite_cseq = failed.moh_reinvite_cseq
     if failed.interim_answer_sdp:
-        plan.interim_answer_sdp = failed.interim_answer_sdp
-        plan.interim_ack_cseq = failed.interim_ack_cseq
-    return plan
+        transfer_state.interim_answer_sdp = failed.interim_answer_sdp
+        transfer_state.interim_ack_cseq = failed.interim_ack_cseq
+    return transfer_state

@@ -38,9 +38,9 @@ def parse_refer_to(
 ) -> ReferTarget | None:
     """Parse a REFER's Refer-To; return None if it is invalid or does not ask for an INVITE.
 
-    A `tel:` URI becomes a number in the local domain of the transferor, who is `user` if known. So
-    does a number at the sender's own host if `is_phone`, because many phones append their address
-    to the number that the user entered.
+    A `tel:` URI is converted to a SIP URI in the local domain of the transferor, who is `user` if
+    known. If `is_phone` is set, a number at the sender's own host is converted in the same way,
+    because many phones append their address to the number that the user entered.
     """
     value = refer.header(REFER_TO)
     if value is None:
@@ -88,16 +88,16 @@ def _default_uri(refer: Message, domains: Domains) -> Uri | None:
     transferee = parse_uri(refer.to_addr.uri)
     host = domains.local_domain_for_host(transferee.host) if transferee.is_sip else None
     host = host or domains.default_domain or b"".join(domains.configured[:1])
-    return parse_uri(b"sip:" + _bracketed(host)) if host else None
+    return parse_uri(b"sip:" + _bracket_ipv6_host(host)) if host else None
 
 
-def _bracketed(host: bytes) -> bytes:
+def _bracket_ipv6_host(host: bytes) -> bytes:
     return b"[%b]" % host if b":" in host and not host.startswith(b"[") else host
 
 
 def user_uri(user: User) -> bytes:
     """Return the address of record of a local user as a SIP URI."""
-    return b"sip:%b@%b" % (escape_user(user.name), _bracketed(user.domain))
+    return b"sip:%b@%b" % (escape_user(user.name), _bracket_ipv6_host(user.domain))
 
 
 def decode_billed_user(text: bytes) -> User | None:
@@ -174,16 +174,16 @@ def has_refer_sub_false(refer: Message) -> bool:
     return any(value.strip().lower() == b"false" for value in refer.named(b"Refer-Sub"))
 
 
-def transferee_name_addr(refer: Message, record: DialogRecord, end: CallEnd) -> bytes:
+def transferee_name_addr(refer: Message, record: DialogRecord, call_end: CallEnd) -> bytes:
     """Return the transferee's display name and URI as the transferor saw them."""
     caller = record.mangled_from_uri or record.from_uri
-    uri = caller if end.is_caller else record.to_uri
+    uri = caller if call_end.is_caller else record.to_uri
     shown = refer.to_addr.display if refer.to_addr.uri == uri else None
     return rewrite_name_addr(parse_name_addr(b"<" + uri + b">"), shown or None, uri)
 
 
 def build_target_invite(
-    wish: ReferTarget,
+    refer_target: ReferTarget,
     key: bytes,
     caller: bytes,
     headers: bytes,
@@ -197,17 +197,17 @@ def build_target_invite(
     """
     call_id, tag = key.split(b"\0")[:2]
     lines = [
-        b"INVITE %b SIP/2.0\r\n" % wish.uri,
+        b"INVITE %b SIP/2.0\r\n" % refer_target.uri,
         via,
         b"Max-Forwards: 70\r\n",
         b"From: %b;tag=%b\r\n" % (caller, tag),
-        b"To: <%b>\r\n" % wish.uri,
+        b"To: <%b>\r\n" % refer_target.uri,
         b"Call-ID: %b\r\n" % call_id,
         b"CSeq: %d INVITE\r\n" % INITIAL_CSEQ,
         b"Contact: <%b>\r\n" % contact,
         ALLOW,
         headers,
-        b"Replaces: %b\r\n" % wish.replaces if wish.replaces else b"",
+        b"Replaces: %b\r\n" % refer_target.replaces if refer_target.replaces else b"",
         b"Content-Type: application/sdp\r\n" if offer else b"",
         b"Content-Length: %d\r\n\r\n%b" % (len(offer), offer),
     ]
@@ -232,7 +232,7 @@ def make_server_initiated_transfer(
         b"CSeq: 1 REFER",
         b"\r\n",
     ]
-    plan = TransferState(
+    transfer_state = TransferState(
         STEP_CALLING_TARGET,
         b"\r\n".join(lines),
         refer_cseq=1,
@@ -240,19 +240,19 @@ def make_server_initiated_transfer(
         suppress_notify=1,
         command=command,
     )
-    plan.transferor_is_caller, plan.target = int(transferor.is_caller), target
-    plan.target_call_key = new_call_key(transferor.key, token)
-    return plan
+    transfer_state.transferor_is_caller, transfer_state.target = int(transferor.is_caller), target
+    transfer_state.target_call_key = new_call_key(transferor.key, token)
+    return transfer_state
 
 
-def refer_notify_content(number: int, status: bytes, is_last: bool) -> tuple[bytes, bytes]:
+def refer_notify_content(cseq: int, status: bytes, is_last: bool) -> tuple[bytes, bytes]:
     """Return the headers and body of a NOTIFY for the REFER with this CSeq (RFC 3515 §2.4.4)."""
     state = b"terminated;reason=noresource" if is_last else b"active;expires=300"
-    headers = b"Event: refer;id=%d\r\nSubscription-State: %b\r\n" % (number, state)
+    headers = b"Event: refer;id=%d\r\nSubscription-State: %b\r\n" % (cseq, state)
     return headers, b"SIP/2.0 %b\r\n" % status
 
 
-def find_party_leg(record: DialogRecord, end: CallEnd) -> Leg | None:
-    """Return the leg of the party that `end` identifies, or None if it no longer exists."""
-    leg = record.find_callee(end.tag)
-    return record.caller if leg is not None and end.is_caller else leg
+def find_party_leg(record: DialogRecord, call_end: CallEnd) -> Leg | None:
+    """Return the leg of the party that `call_end` identifies, or None if it no longer exists."""
+    leg = record.find_callee(call_end.tag)
+    return record.caller if leg is not None and call_end.is_caller else leg

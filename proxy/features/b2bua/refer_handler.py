@@ -81,10 +81,10 @@ from proxy.sip.uri import parse_uri, unescape_user
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-CANCEL_SETTLE_S: Final = 0.5
+DELAY_AFTER_CANCEL_S: Final = 0.5
 ON_LEAVE_OPTIONS: Final = ("go on", "cancel")
 NOTIFY_OPTIONS: Final = ("progress", "result", "never")
-HOLD: Final = b"hold"  # instead of a media server URI: put the transferee on hold
+HOLD_WITHOUT_MUSIC: Final = b"hold"  # instead of a media server URI: put the transferee on hold
 Policy = Callable[[Any], Coroutine[Any, Any, None]]
 
 
@@ -97,16 +97,17 @@ class AcceptedTransfer:
     def __init__(
         self,
         transfer: Transfer,
-        plan: TransferState,
+        transfer_state: TransferState,
         invite: Message,
         user: User | None,
-        to: Address,
+        transferee_address: Address,
     ) -> None:
         self.transfer = transfer
-        self.plan = plan
+        self.plan = transfer_state
         self.invite = invite
         self.user = user
-        self.receiver = to  # the transferee's address, for which responses are prepared
+        # the transferee's address, for which responses are prepared
+        self.transferee_address = transferee_address
 
     def continue_policy(self, refer: ServerRequest, call: ServerRequest) -> Pending:
         """Start the INVITE to the transfer target, and return an awaitable for the policy.
@@ -125,9 +126,11 @@ class AcceptedTransfer:
         """
         transfer = self.transfer
         transfer.target_request, transfer.invite = call, self.invite
-        transfer.bridges.loopback.inject_request(call, self.receiver, transfer.on_response)
+        transfer.bridges.loopback.inject_request(
+            call, self.transferee_address, transfer.on_response
+        )
         _track_transfer_call(call, self.plan, self.user, transfer.key)
-        if self.plan.moh_uri == HOLD:
+        if self.plan.moh_uri == HOLD_WITHOUT_MUSIC:
             self._hold_transferee()
         elif self.plan.moh_uri:
             self._start_music_on_hold(type(call))
@@ -139,34 +142,36 @@ class AcceptedTransfer:
 
     def _hold_transferee(self) -> None:
         """Put the transferee on hold, if its SDP is known."""
-        transfer, plan = self.transfer, self.plan
+        transfer, transfer_state = self.transfer, self.plan
         dialog = transfer.load_dialog()
-        if dialog is not None and plan.sdp_offered_to_target:
-            waits = transfer.music_on_hold = MusicOnHold(transfer, transferee_party(dialog, plan))
+        if dialog is not None and transfer_state.sdp_offered_to_target:
+            waits = transfer.music_on_hold = MusicOnHold(
+                transfer, transferee_party(dialog, transfer_state)
+            )
             waits.send_hold_offer(
-                inactive_sdp(plan.sdp_offered_to_target),
+                inactive_sdp(transfer_state.sdp_offered_to_target),
                 lambda said, answer: None if answer else waits.skip_media_server(),
             )
 
-    def _start_music_on_hold(self, kind: type[ServerRequest]) -> None:
+    def _start_music_on_hold(self, request_class: type[ServerRequest]) -> None:
         """Call the music-on-hold server for the transferee, unless that call is already over."""
-        joints, plan, worker = self.transfer.bridges, self.plan, self.transfer.worker
-        tag = _tag_from_refer(worker, b"music", parse(plan.refer))
-        key = plan.moh_call_key or new_call_key(self.transfer.key, tag)
-        dialog, known = joints.load_dialog(self.transfer.key), joints.load_dialog(key)
-        moved = None if dialog is None else transferee_party(dialog, plan)
-        other = None if moved is None else joints.load_dialog(moved.key)
+        bridges, transfer_state, worker = self.transfer.bridges, self.plan, self.transfer.worker
+        tag = _tag_from_refer(worker, b"music", parse(transfer_state.refer))
+        key = transfer_state.moh_call_key or new_call_key(self.transfer.key, tag)
+        dialog, known = bridges.load_dialog(self.transfer.key), bridges.load_dialog(key)
+        moved = None if dialog is None else transferee_party(dialog, transfer_state)
+        other = None if moved is None else bridges.load_dialog(moved.key)
         if (
             moved is None
             or other is None
-            or plan.interim_answer_sdp
-            or plan.step != STEP_CALLING_TARGET
+            or transfer_state.interim_answer_sdp
+            or transfer_state.step != STEP_CALLING_TARGET
         ):
             return
         waits = MusicOnHold(self.transfer, moved, key)
         if known is not None and known.state > DialogState.CONFIRMED_NA:
             # the server rejected the call, and the worker crashed before handling that
-            if not plan.moh_reinvite_cseq:
+            if not transfer_state.moh_reinvite_cseq:
                 waits.skip_media_server()
             return
         self.transfer.set_stored_state_fields(moh_call_key=key)
@@ -175,15 +180,23 @@ class AcceptedTransfer:
 
         def invite(offer: bytes) -> None:
             made = _build_transfer_invite(
-                worker, plan, moved, other, key, ReferTarget(plan.moh_uri), offer
+                worker,
+                transfer_state,
+                moved,
+                other,
+                key,
+                ReferTarget(transfer_state.moh_uri),
+                offer,
             )
-            call = waits.call = kind(worker, made, self.receiver, plan.listener)
-            joints.loopback.inject_request(call, self.receiver, waits.on_response)
-            _track_transfer_call(call, plan, self.user, self.transfer.key)
+            call = waits.call = request_class(
+                worker, made, self.transferee_address, transfer_state.listener
+            )
+            bridges.loopback.inject_request(call, self.transferee_address, waits.on_response)
+            _track_transfer_call(call, transfer_state, self.user, self.transfer.key)
             call.relaying.hiding = _inherited_hiding(record, moved)
             call.run(_relay_to_request_uri)
 
-        if plan.needs_transferee_offer or plan.interim_ack_cseq:
+        if transfer_state.needs_transferee_offer or transfer_state.interim_ack_cseq:
             waits.request_transferee_offer(invite)
         else:
             invite(b"")
@@ -197,20 +210,20 @@ async def accept_refer(
         raise ValueError(f"on_leave must be {' or '.join(ON_LEAVE_OPTIONS)}, not {on_leave!r}")
     if notify not in NOTIFY_OPTIONS:
         raise ValueError(f"notify must be {' or '.join(NOTIFY_OPTIONS)}, not {notify!r}")
-    if music not in (b"", HOLD) and not is_sip_uri(music):
+    if music not in (b"", HOLD_WITHOUT_MUSIC) and not is_sip_uri(music):
         raise ValueError(f"music must be a SIP URI or 'hold', not {music!r}")
     worker = request.worker
     if CallTracker not in worker.features:
         raise RuntimeError("transfer() needs [dialog] enabled = true")
-    joints: BridgeManager = worker.features[CallTracker].bridges
+    bridges: BridgeManager = worker.features[CallTracker].bridges
     if request.method != "REFER" or not request.came_by_our_route:
         raise ValueError("transfer() needs an in-dialog REFER")
     domains = worker.registrar.rules.domains
-    wish = parse_refer_to(request.message, domains)
-    if wish is None:
+    refer_target = parse_refer_to(request.message, domains)
+    if refer_target is None:
         request.reply(400, "Bad Refer-To")
         return None
-    known = _dialog_transfer_plan(request.dialog)
+    known = _dialog_transfer_state(request.dialog)
     # retransmission after a worker crash
     if known is not None and known.refer == request.message.data:
         user = decode_billed_user(known.billed_user)
@@ -222,33 +235,34 @@ async def accept_refer(
         return None
     gateway = sending_gateway(request)
     is_phone = gateway is None or not gateway.our_name  # Teams wants the call back at its own host
-    wish = parse_refer_to(request.message, domains, user, is_phone) or wish
-    plan = TransferState(
+    refer_target = parse_refer_to(request.message, domains, user, is_phone) or refer_target
+    transfer_state = TransferState(
         cancel_on_hangup=int(on_leave == "cancel"), final_notify_only=int(notify == "result")
     )
-    plan.needs_transferee_offer = int(renegotiate)
-    plan.release_transferor, plan.moh_uri = int(notify == "never"), music
-    found = find_consultation_call(joints, wish.replaces, request.message)
+    transfer_state.needs_transferee_offer = int(renegotiate)
+    transfer_state.release_transferor, transfer_state.moh_uri = int(notify == "never"), music
+    found = find_consultation_call(bridges, refer_target.replaces, request.message)
     if found is None:
-        return _start_transfer(request, joints, wish, user, plan)
+        return _start_transfer(request, bridges, refer_target, user, transfer_state)
     end, record = found
     if record.state != DialogState.EARLY:
-        return _start_transfer(request, joints, wish, user, plan, end)
-    wish = ReferTarget(cancel_early_consultation(joints, end, record))
-    await request.pause(CANCEL_SETTLE_S)  # let the target's phone process the CANCEL first
-    return _start_transfer(request, joints, wish, user, plan)
+        return _start_transfer(request, bridges, refer_target, user, transfer_state, end)
+    refer_target = ReferTarget(cancel_early_consultation(bridges, end, record))
+    await request.pause(DELAY_AFTER_CANCEL_S)  # let the target's phone process the CANCEL first
+    return _start_transfer(request, bridges, refer_target, user, transfer_state)
 
 
 async def billed_user(request: ProxyRequest) -> User | None:
-    """Return the local user who pays for the new call, authenticated if [auth] is enabled.
+    """Return the local user who is billed for the call to the transfer target.
 
-    None for a gateway or a trusted address, which is judged by its address as for any call. With
-    [auth] any other sender is rejected.
+    The user is authenticated if `[auth]` is enabled. The result is None if the REFER comes from a
+    gateway or a trusted address; the new call is then authorised by that address, like any other.
+    With `[auth]`, any other sender is rejected.
     """
     if sending_gateway(request) is not None or source_group(request) >= 0:
         return None
     if needs_authentication(request):
-        return await authenticate(request, own=False)
+        return await authenticate(request, must_own_uri=False)
     if request.relaying.account:  # the dialog knows the user, although From does not name one
         return await _authorize_party(request)
     if not request.is_from_us:
@@ -278,29 +292,29 @@ async def _authorize_party(request: ProxyRequest) -> User | None:
     auth = request.worker.features.get(Authentication)
     assert auth is not None
     realm = user_for_aor(request.worker, request.relaying.account).realm
-    return await authenticate(request, None if auth.rules.realm else realm, own=False)
+    return await authenticate(request, None if auth.rules.realm else realm, must_own_uri=False)
 
 
 def _start_transfer(
     request: ProxyRequest,
-    joints: BridgeManager,
-    wish: ReferTarget,
+    bridges: BridgeManager,
+    refer_target: ReferTarget,
     user: User | None,
-    wanted: TransferState,
-    end: CallEnd | None = None,
+    transfer_state: TransferState,
+    call_end: CallEnd | None = None,
 ) -> AcceptedTransfer | None:
     """Store the state of a new transfer, reply 202 and build the INVITE to the transfer target.
 
-    In an attended transfer, `end` is the transferor's end of the consultation call, and no INVITE
-    is needed.
+    In an attended transfer, `call_end` is the transferor's end of the consultation call, and no
+    INVITE is needed.
     """
     refer, worker = request.message, request.worker
     dialog = worker.dialogs.match_dialog(refer) if worker.dialogs is not None else None
     if dialog is None or not dialog.is_live:
         request.reply(481)
         return None
-    joint = read_bridge(dialog.encoded_record)
-    if joint is not None and bool(joint.is_caller_vacant) == dialog.from_caller:
+    bridge = read_bridge(dialog.encoded_record)
+    if bridge is not None and bool(bridge.is_caller_vacant) == dialog.from_caller:
         request.reply(202)  # already done, but the worker crashed before replying
         return None
     plan = read_transfer_state(dialog.encoded_record)
@@ -308,87 +322,114 @@ def _start_transfer(
         request.reply(491)
         return None
     if plan is None:
-        plan = wanted
-        _fill_plan_from_refer(plan, request, dialog, wish, user, end)
-        if not dialog.edit_record(partial(joints.store_transfer_and_schedule, plan=plan)):
+        plan = transfer_state
+        _fill_state_from_refer(plan, request, dialog, refer_target, user, call_end)
+        if not dialog.edit_record(
+            partial(bridges.store_transfer_and_schedule, transfer_state=plan)
+        ):
             request.reply(503)
             return None
         worker.counters.add(TRANSFERS, 1)
-    has_to_call = joints.needs_invite_to_target(plan)
-    accepted = prepare_target_call(joints, dialog, plan, user) if has_to_call else None
+    has_to_call = bridges.needs_invite_to_target(plan)
+    accepted = prepare_target_call(bridges, dialog, plan, user) if has_to_call else None
     if accepted is None and has_to_call:
         request.reply(481)
         return None
     request.reply(202, headers=b"Refer-Sub: false\r\n" if has_refer_sub_false(refer) else b"")
     if plan.release_transferor:
-        joints.get_or_create_transfer(dialog.key).release_transferor_early()
+        bridges.get_or_create_transfer(dialog.key).release_transferor_early()
     elif plan.step not in (STEP_BRIDGED, STEP_FAILED):
-        joints.get_or_create_transfer(dialog.key).notify_transferor(
+        bridges.get_or_create_transfer(dialog.key).notify_transferor(
             plan.notified_status or b"100 Trying"
         )
     if not has_to_call:
-        joints.sender.run_due_actions(dialog.key)
+        bridges.sender.run_due_actions(dialog.key)
     return accepted
 
 
-def _fill_plan_from_refer(
-    plan: TransferState,
+def _fill_state_from_refer(
+    transfer_state: TransferState,
     request: ProxyRequest,
     dialog: Dialog,
-    wish: ReferTarget,
+    refer_target: ReferTarget,
     user: User | None,
-    end: CallEnd | None,
+    call_end: CallEnd | None,
 ) -> None:
-    """Copy the details of a REFER into the transfer state `plan`, which has the policy's
+    """Copy the details of a REFER into the transfer state `transfer_state`, which has the policy's
     options.
     """
     refer = request.message
-    plan.step, plan.refer, plan.refer_cseq = STEP_CALLING_TARGET, refer.data, refer.cseq
-    plan.source, plan.listener = request.source.sockaddr, request.listener
-    plan.callee_tag, plan.transferor_is_caller = current_callee_tag(dialog), int(dialog.from_caller)
-    plan.billed_user = b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
-    plan.suppress_notify = int(has_refer_sub_false(refer))
-    plan.transferor_left = plan.release_transferor  # the transferor is about to get a BYE
-    plan.target_call_key = new_call_key(dialog.key, _tag_from_refer(request.worker, b"tag", refer))
-    plan.target, plan.replaces = wish
-    if end is not None:
-        plan.step, plan.is_attended, plan.target_call_key = STEP_AWAITING_OFFER, 1, end.key
-        plan.target_call_tag, plan.target_is_caller = end.tag, int(not end.is_caller)
+    transfer_state.step, transfer_state.refer, transfer_state.refer_cseq = (
+        STEP_CALLING_TARGET,
+        refer.data,
+        refer.cseq,
+    )
+    transfer_state.source, transfer_state.listener = request.source.sockaddr, request.listener
+    transfer_state.callee_tag, transfer_state.transferor_is_caller = (
+        current_callee_tag(dialog),
+        int(dialog.from_caller),
+    )
+    transfer_state.billed_user = (
+        b"" if user is None else b"\0".join([user.name, user.realm, user.domain])
+    )
+    transfer_state.suppress_notify = int(has_refer_sub_false(refer))
+    transfer_state.transferor_left = (
+        transfer_state.release_transferor
+    )  # the transferor is about to get a BYE
+    transfer_state.target_call_key = new_call_key(
+        dialog.key, _tag_from_refer(request.worker, b"tag", refer)
+    )
+    transfer_state.target, transfer_state.replaces = refer_target
+    if call_end is not None:
+        transfer_state.step, transfer_state.is_attended, transfer_state.target_call_key = (
+            STEP_AWAITING_OFFER,
+            1,
+            call_end.key,
+        )
+        transfer_state.target_call_tag, transfer_state.target_is_caller = (
+            call_end.tag,
+            int(not call_end.is_caller),
+        )
 
 
 def prepare_target_call(
-    joints: BridgeManager, dialog: Dialog, plan: TransferState, user: User | None
+    bridges: BridgeManager, dialog: Dialog, transfer_state: TransferState, user: User | None
 ) -> AcceptedTransfer | None:
     """Build the INVITE to the transfer target; it is identical when rebuilt after a crash."""
-    moved = transferee_party(dialog, plan)
-    other = joints.load_dialog(moved.key)
+    moved = transferee_party(dialog, transfer_state)
+    other = bridges.load_dialog(moved.key)
     record = None if other is None else other.record()
     side = None if record is None else find_party_leg(record, moved)
     if other is None or record is None or side is None:
         return None
-    if plan.interim_answer_sdp:
-        joints.send_ack(moved, plan.interim_ack_cseq, plan.interim_answer_sdp)
-    transfer = Transfer(joints, dialog.key)
+    if transfer_state.interim_answer_sdp:
+        bridges.send_ack(moved, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp)
+    transfer = Transfer(bridges, dialog.key)
     transfer.mark_running_on_worker()
     # otherwise the INVITE may already have been sent
-    if not plan.sdp_offered_to_target and joints.load_dialog(plan.target_call_key) is None:
-        plan.sdp_offered_to_target = reusable_sdp_offer(other, moved)
-        transfer.set_stored_state_fields(sdp_offered_to_target=plan.sdp_offered_to_target)
-    wish = ReferTarget(plan.target, plan.replaces)
-    key, offer = plan.target_call_key, plan.sdp_offered_to_target
-    headers = _diverter_headers(joints.worker, plan, user, record, moved)
-    invite = _build_transfer_invite(joints.worker, plan, moved, other, key, wish, offer, headers)
+    if (
+        not transfer_state.sdp_offered_to_target
+        and bridges.load_dialog(transfer_state.target_call_key) is None
+    ):
+        transfer_state.sdp_offered_to_target = reusable_sdp_offer(other, moved)
+        transfer.set_stored_state_fields(sdp_offered_to_target=transfer_state.sdp_offered_to_target)
+    refer_target = ReferTarget(transfer_state.target, transfer_state.replaces)
+    key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
+    headers = _diverter_headers(bridges.worker, transfer_state, user, record, moved)
+    invite = _build_transfer_invite(
+        bridges.worker, transfer_state, moved, other, key, refer_target, offer, headers
+    )
     seen = record.source if moved.is_caller else side.destination
     # with a media relay, the relay receives the SDP instead
     receiver = None if has_media_relay(other) else parse_stored_address(seen)
     return AcceptedTransfer(
-        transfer, plan, invite, user, receiver or parse_address(b"127.0.0.1", 0)
+        transfer, transfer_state, invite, user, receiver or parse_address(b"127.0.0.1", 0)
     )
 
 
 def _diverter_headers(
     worker: WorkerContext,
-    plan: TransferState,
+    transfer_state: TransferState,
     user: User | None,
     record: DialogRecord,
     transferee: CallEnd,
@@ -398,7 +439,7 @@ def _diverter_headers(
     They name the transferor. For a transfer started by a control command, Diversion names the
     billed user, unless that user is a party of the call.
     """
-    refer = parse(plan.refer)
+    refer = parse(transfer_state.refer)
     if refer.has(REFER_TO):
         return transferor_headers(refer, user, worker.registrar.rules.domains)
     if user is None:
@@ -406,46 +447,52 @@ def _diverter_headers(
     caller = record.from_uri if transferee.is_caller else record.to_uri
     leg = record.find_callee(transferee.tag) or Leg()
     own = find_dialog_party(worker, record, leg, transferee.is_caller).aor
-    is_party = user.aor in (own, local_aor(worker, caller), local_aor(worker, plan.target))
+    is_party = user.aor in (
+        own,
+        local_aor(worker, caller),
+        local_aor(worker, transfer_state.target),
+    )
     return b"" if is_party else diversion_line(user_uri(user))
 
 
 def _build_transfer_invite(
     worker: WorkerContext,
-    plan: TransferState,
+    transfer_state: TransferState,
     transferee: CallEnd,
     dialog: Dialog,
     key: bytes,
-    wish: ReferTarget,
+    refer_target: ReferTarget,
     offer: bytes,
     headers: bytes = b"",
 ) -> Message:
     """Build an INVITE on behalf of the transferee in `dialog`; `key` is the new dialog's key."""
-    refer, record = parse(plan.refer), dialog.record()
+    refer, record = parse(transfer_state.refer), dialog.record()
     identity = stored_identity(dialog, transferee)
     # Otherwise a transferor could learn a restricted number at a server of its own choice.
-    if is_restricted(identity) and not worker.identity.is_ours(parse_uri(wish.uri)):
+    if is_restricted(identity) and not worker.identity.is_ours(parse_uri(refer_target.uri)):
         identity = strip_identity_headers(identity)
-    if key != plan.target_call_key:  # music on hold
+    if key != transfer_state.target_call_key:  # music on hold
         identity = b""
-    here = worker.identity.contact_address(plan.listener, b"").partition(b";")[0]
+    here = worker.identity.contact_address(transfer_state.listener, b"").partition(b";")[0]
     branch = _branch_from_refer(
-        worker, refer, b"transfer " if key == plan.target_call_key else b"music "
+        worker, refer, b"transfer " if key == transfer_state.target_call_key else b"music "
     )
     via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (here, branch)
     side = find_party_leg(record, transferee) or Leg()
     name = transferee_name_addr(refer, record, transferee)
-    return parse(build_target_invite(wish, key, name, headers + identity, side.contact, via, offer))
+    return parse(
+        build_target_invite(refer_target, key, name, headers + identity, side.contact, via, offer)
+    )
 
 
-def _inherited_hiding(record: DialogRecord, end: CallEnd) -> TopologyHidingState | None:
+def _inherited_hiding(record: DialogRecord, call_end: CallEnd) -> TopologyHidingState | None:
     """Return the topology hiding settings that a party's new call inherits, or None."""
-    hidden = hiding_state_of_leg(record, record.find_callee(end.tag) or Leg())
-    if hidden is None:
+    hiding_state = hiding_state_of_leg(record, record.find_callee(call_end.tag) or Leg())
+    if hiding_state is None:
         return None
     return TopologyHidingState(
-        bytes(each for each in hidden.flags if each in FLAG_KEEP_USER + FLAG_B2BUA),
-        hidden.call_id_prefix,
+        bytes(each for each in hiding_state.flags if each in FLAG_KEEP_USER + FLAG_B2BUA),
+        hiding_state.call_id_prefix,
     )
 
 
@@ -454,21 +501,21 @@ async def _relay_to_request_uri(call: ProxyRequest) -> None:
     call.relay(call.lookup() if call.is_for_us else None)
 
 
-def _branch_from_refer(worker: WorkerContext, refer: Message, what: bytes) -> bytes:
+def _branch_from_refer(worker: WorkerContext, refer: Message, purpose: bytes) -> bytes:
     """Return the Via branch for an INVITE that results from a REFER."""
     return worker.signer.via_branch_for_own_request(
-        what + refer.branch + refer.call_id + refer.from_tag
+        purpose + refer.branch + refer.call_id + refer.from_tag
     )
 
 
-def _tag_from_refer(worker: WorkerContext, what: bytes, refer: Message) -> bytes:
+def _tag_from_refer(worker: WorkerContext, purpose: bytes, refer: Message) -> bytes:
     """Return a local tag that is derived from a REFER."""
-    said = b"%b %b %b %d" % (what, refer.call_id, refer.from_tag, refer.cseq)
+    said = b"%b %b %b %d" % (purpose, refer.call_id, refer.from_tag, refer.cseq)
     return worker.signer.via_branch_for_own_request(said)[len(BRANCH_COOKIE) :]
 
 
 def _track_transfer_call(
-    call: ServerRequest, plan: TransferState, user: User | None, key: bytes
+    call: ServerRequest, transfer_state: TransferState, user: User | None, key: bytes
 ) -> bool:
     """Create the dialog record for the call to a transfer target; False if the table is full.
 
@@ -481,10 +528,12 @@ def _track_transfer_call(
     dialog = relay.dialog
     if dialog is None:
         return False
-    asked_by = plan.command or (user.aor if user else user_at_host(parse(plan.refer).from_uri))
+    asked_by = transfer_state.command or (
+        user.aor if user else user_at_host(parse(transfer_state.refer).from_uri)
+    )
 
     def name(record: DialogRecord) -> bool:
-        vacate_end(record, CallEnd(record.key, dialog.did, b"", True), asked_in=key)
+        vacate_end(record, CallEnd(record.key, dialog.did, b"", True), transfer_call_key=key)
         record.transferred_by = asked_by
         record.forwarded_by = b"" if user is None else user.aor
         return True
@@ -495,7 +544,7 @@ def _track_transfer_call(
     return is_stored
 
 
-def _dialog_transfer_plan(dialog: Dialog | None) -> TransferState | None:
+def _dialog_transfer_state(dialog: Dialog | None) -> TransferState | None:
     """Return the stored state of the transfer in progress in a dialog, or None."""
     return None if dialog is None else read_transfer_state(dialog.encoded_record)
 

@@ -33,7 +33,9 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
 MAX_GLARE_RETRIES: Final = 5  # limit on retries after glare
-UNRELATED_TO_OFFER: Final = frozenset({401, 407, 408, 481, 491})  # an offer would fail as well
+STATUSES_UNRELATED_TO_SDP: Final = frozenset(
+    {401, 407, 408, 481, 491}
+)  # an offer would fail as well
 SdpCallback = Callable[[bytes, bytes], None]
 
 
@@ -47,10 +49,15 @@ class Reinvite(TimerOwner):
     """
 
     def __init__(
-        self, transfer: Transfer, end: CallEnd, cseq_field: str, offer: bytes, on_sdp: SdpCallback
+        self,
+        transfer: Transfer,
+        call_end: CallEnd,
+        cseq_field: str,
+        offer: bytes,
+        on_sdp: SdpCallback,
     ) -> None:
         self.transfer = transfer
-        self.end = end
+        self.end = call_end
         self.cseq_field = cseq_field
         self.offer = offer
         self.on_sdp = on_sdp
@@ -59,7 +66,7 @@ class Reinvite(TimerOwner):
         self.sent_sdp = b""  # the offer after the media relay has rewritten it
         self.connected_line = b""  # header line that names the party's new peer
         self.reply: Message | None = None
-        self.acknowledgement: AckRequest | None = None
+        self.ack_request: AckRequest | None = None
 
     @property
     def received_sdp(self) -> bytes:
@@ -73,12 +80,16 @@ class Reinvite(TimerOwner):
         reply = self.reply
         if reply is None or self.offer or self.received_sdp:
             return False
-        return reply.status not in UNRELATED_TO_OFFER
+        return reply.status not in STATUSES_UNRELATED_TO_SDP
 
     def send_reinvite(self) -> None:
         """Send the re-INVITE; after a worker crash, resend it with the stored CSeq."""
-        _, plan = self.transfer.load_dialog_and_state()
-        self.cseq = 0 if plan is None else getattr(plan, self.cseq_field) or self.allocate_cseq()
+        _, transfer_state = self.transfer.load_dialog_and_state()
+        self.cseq = (
+            0
+            if transfer_state is None
+            else getattr(transfer_state, self.cseq_field) or self.allocate_cseq()
+        )
         found = self.transfer.bridges.find_party(self.end)
         if found is None or not self.cseq:
             self.on_sdp(b"", b"")
@@ -135,17 +146,17 @@ class Reinvite(TimerOwner):
             self.cseq = response.cseq
             self.transfer.set_stored_state_fields(**{self.cseq_field: self.cseq})
         waits = not self.offer and self.received_sdp != b""
-        joints = self.transfer.bridges
-        has_moved = is_new and record_reinvite_2xx(joints, self.end, response, self.sent_sdp)
+        bridges = self.transfer.bridges
+        has_moved = is_new and record_reinvite_2xx(bridges, self.end, response, self.sent_sdp)
         if has_moved and not waits:  # the prepared ACK has the old Contact
-            self.acknowledgement = joints.build_ack(self.end, response.cseq, b"")
-        if self.acknowledgement is not None:
-            self.acknowledgement.send()
-        return waits or self.acknowledgement is not None
+            self.ack_request = bridges.build_ack(self.end, response.cseq, b"")
+        if self.ack_request is not None:
+            self.ack_request.send()
+        return waits or self.ack_request is not None
 
     def send_ack(self, answer: bytes) -> None:
         """Send the delayed ACK with the SDP answer."""
-        self.acknowledgement = self.transfer.bridges.send_ack(self.end, self.cseq, answer)
+        self.ack_request = self.transfer.bridges.send_ack(self.end, self.cseq, answer)
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status: retry after glare, else pass the SDP to `on_sdp`."""
@@ -175,11 +186,11 @@ class Reinvite(TimerOwner):
 class SessionRefreshResponseHandler:
     """Response handler for a re-INVITE or UPDATE sent as a ping or session refresh."""
 
-    def __init__(self, joints: BridgedCalls, end: CallEnd) -> None:
-        self.joints = joints
-        self.end = end
+    def __init__(self, bridges: BridgedCalls, call_end: CallEnd) -> None:
+        self.bridges = bridges
+        self.end = call_end
         self.is_answered = False
-        self.acknowledgement: AckRequest | None = None
+        self.ack_request: AckRequest | None = None
 
     def on_response(self, response: Message) -> bool:
         """Handle the final response to a ping or session refresh.
@@ -187,39 +198,39 @@ class SessionRefreshResponseHandler:
         Return True if this method has sent the ACK itself, which it does if the response changed
         the party's Contact.
         """
-        has_moved = not self.is_answered and record_reinvite_2xx(self.joints, self.end, response)
+        has_moved = not self.is_answered and record_reinvite_2xx(self.bridges, self.end, response)
         self.is_answered |= response.status < 300
         if has_moved and response.cseq_method == "INVITE":
-            self.acknowledgement = self.joints.build_ack(self.end, response.cseq, b"")
-        if self.acknowledgement is not None:
-            self.acknowledgement.send()
-        return self.acknowledgement is not None
+            self.ack_request = self.bridges.build_ack(self.end, response.cseq, b"")
+        if self.ack_request is not None:
+            self.ack_request.send()
+        return self.ack_request is not None
 
 
 def record_reinvite_2xx(
-    joints: BridgedCalls, end: CallEnd, response: Message, offer: bytes = b""
+    bridges: BridgedCalls, call_end: CallEnd, response: Message, offer: bytes = b""
 ) -> bool:
     """Store what a 2xx to this server's re-INVITE changes in the dialog.
 
     That is the session timer, the party's Contact and the accepted SDP offer. Return True if the
     Contact changed.
     """
-    dialog = joints.load_dialog(end.key) if response.status < 300 else None
+    dialog = bridges.load_dialog(call_end.key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:
         return False
-    on_own_refresh_2xx(joints.worker, dialog, end.is_caller, response)
-    store_sent_sdp(dialog, end, offer)
+    on_own_refresh_2xx(bridges.worker, dialog, call_end.is_caller, response)
+    store_sent_sdp(dialog, call_end, offer)
     return dialog.edit_record(
-        partial(update_remote_target, end=end, contact=remote_target(response))
+        partial(update_remote_target, call_end=call_end, contact=remote_target(response))
     )
 
 
-def update_remote_target(record: DialogRecord, end: CallEnd, contact: bytes) -> bool:
+def update_remote_target(record: DialogRecord, call_end: CallEnd, contact: bytes) -> bool:
     """Store a party's new Contact from a 2xx in the dialog record (RFC 3261 §12.2.1.2).
 
     Return True if the stored Contact changed, and False if the old one is kept.
     """
-    side = find_party_leg(record, end)
+    side = find_party_leg(record, call_end)
     if side is None or contact in (b"", side.contact):
         return False
     try:
@@ -236,5 +247,5 @@ def update_remote_target(record: DialogRecord, end: CallEnd, contact: bytes) -> 
     return True
 
 
-def ignore_sdp(said: bytes, answer: bytes) -> None:
+def ignore_sdp(raw_sdp: bytes, sdp_answer: bytes) -> None:
     """Ignore the result of a re-INVITE."""

@@ -62,10 +62,12 @@ class OtherSide:
         return receiver.binding is not None and receiver.binding.methods & wanted > 0
 
     def _is_transfer_by_phone(self, dialog: Dialog) -> bool:
-        """Return True if a phone transfers an answered call, and the policy can carry that out.
+        """Return True if the request is a phone's REFER in an answered call that the server can
+        transfer.
 
-        A gateway or a PBX is excepted: its transfer would be routed with the rights of its address,
-        which seldom include the transferee's outgoing calls.
+        A REFER from a gateway or a PBX gives False. The call to its transfer target would be routed
+        with the permissions of that sender's address, which seldom cover the transferee's outgoing
+        calls.
         """
         relay, calls = self.relay, self.worker.features.get(CallTracker)
         if relay is None or calls is None or not calls.stores_sdp:

@@ -34,59 +34,70 @@ if TYPE_CHECKING:
 CallParty = tuple[DialogRecord, CallEnd]
 
 
-def resume_transfer(core: ProxyCore, dialog: Dialog, plan: TransferState) -> None:
+def resume_transfer(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
     """Start the transfer whose state is stored in a dialog record, or restart it after a crash."""
-    if plan.step == STEP_STARTING:
-        start_click_to_call(core, dialog, plan)
-    elif plan.command:
-        if not plan.attempts:
+    if transfer_state.step == STEP_STARTING:
+        start_click_to_call(core, dialog, transfer_state)
+    elif transfer_state.command:
+        if not transfer_state.attempts:
             core.worker.counters.add(TRANSFERS, 1)
-        _call_transfer_target(core, dialog, plan)
+        _call_transfer_target(core, dialog, transfer_state)
     else:
-        core.receive(plan.refer, address_from_sockaddr(plan.source), plan.listener)
+        core.receive(
+            transfer_state.refer,
+            address_from_sockaddr(transfer_state.source),
+            transfer_state.listener,
+        )
 
 
-def _call_transfer_target(core: ProxyCore, dialog: Dialog, plan: TransferState) -> None:
+def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
     """Call the transfer target of a transfer that was requested by a control command.
 
     The call is made as if the party being replaced had sent a REFER.
     """
     worker = core.worker
-    joints: BridgeManager = worker.features[CallTracker].bridges
-    moved, leaver = transferee_party(dialog, plan), plan.transferor_end(dialog.key)
-    other, record = joints.load_dialog(moved.key), dialog.record()
+    bridges: BridgeManager = worker.features[CallTracker].bridges
+    moved, leaver = (
+        transferee_party(dialog, transfer_state),
+        transfer_state.transferor_end(dialog.key),
+    )
+    other, record = bridges.load_dialog(moved.key), dialog.record()
     side = find_party_leg(record, leaver)
     talkers = [(record, leaver)] + ([] if other is None else [(other.record(), moved)])
-    plan.listener = 0 if side is None else worker.identity.sockets.get(side.socket, 0)
-    recalls = _is_recall(dialog, plan)
-    user = decode_billed_user(plan.billed_user) or (
-        user_billed_for_recall(worker, record, plan.target)
+    transfer_state.listener = 0 if side is None else worker.identity.sockets.get(side.socket, 0)
+    recalls = _is_recall(dialog, transfer_state)
+    user = decode_billed_user(transfer_state.billed_user) or (
+        user_billed_for_recall(worker, record, transfer_state.target)
         if recalls
         else existing_call_payer(worker, talkers)
     )
-    accepted = prepare_target_call(joints, dialog, plan, user)
+    accepted = prepare_target_call(bridges, dialog, transfer_state, user)
     if accepted is None or side is None:
-        joints.get_or_create_transfer(dialog.key).fail(b"481 Call/Transaction Does Not Exist")
+        bridges.get_or_create_transfer(dialog.key).fail(b"481 Call/Transaction Does Not Exist")
         return
     seen = parse_stored_address(record.source if leaver.is_caller or recalls else side.destination)
     source = seen or parse_address(b"127.0.0.1", 0)
-    invite = make_billed_request(worker, accepted.invite, source, plan.listener, accepted.user)
-    if recalls or plan.billed_user:
-        invite.relaying.referred_uri = plan.target
+    invite = make_billed_request(
+        worker, accepted.invite, source, transfer_state.listener, accepted.user
+    )
+    if recalls or transfer_state.billed_user:
+        invite.relaying.referred_uri = transfer_state.target
     accepted.inject_invite(invite)
     invite.run(core.policy)
 
 
-def existing_call_payer(worker: WorkerContext, talkers: list[CallParty]) -> User | None:
-    """Return the user billed for the existing call, else a local user in it, else None.
+def existing_call_payer(worker: WorkerContext, parties: list[CallParty]) -> User | None:
+    """Return the user to bill for a transfer that a control command has started.
 
-    With None, the transfer target must be one that unauthenticated callers may reach.
+    That is the user billed for the existing call, else a local user in that call. If there is
+    neither, the result is None, and the transfer target must be one that unauthenticated callers
+    may reach.
     """
-    for record, _ in talkers:
+    for record, _ in parties:
         name, _, domain = (record.forwarded_by or caller_account(record)).rpartition(b"@")
         if name:
             return User(name, domain, domain)
-    for record, end in talkers:
+    for record, end in parties:
         leg = record.find_callee(end.tag)
         if leg is None:
             continue
@@ -98,10 +109,10 @@ def existing_call_payer(worker: WorkerContext, talkers: list[CallParty]) -> User
     return None
 
 
-def _is_recall(dialog: Dialog, plan: TransferState) -> bool:
+def _is_recall(dialog: Dialog, transfer_state: TransferState) -> bool:
     """Return True if a transfer returns a parked call to the user who parked it.
 
     That is not so if the policy named another recall target with `back_to`.
     """
     parked = read_parking_state(dialog.encoded_record)
-    return parked is not None and not parked.recall_uri and plan.command == parked.slot
+    return parked is not None and not parked.recall_uri and transfer_state.command == parked.slot

@@ -31,7 +31,7 @@ from proxy.sip.address import Address
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp, with_sdp
 
-FIELD: Final = b"origins"
+ORIGINS_RECORD_FIELD: Final = b"origins"
 MAX_TAG_BYTES: Final = 64  # of the callee's tag in the name of an entry
 # user name and session ID, version, address
 ORIGIN_LINE: Final = re.compile(rb"(?m)^o=(\S{1,80} \S{1,40}) (\d{1,20}) ([^\r\n]{1,120})(?=\r?$)")
@@ -70,17 +70,17 @@ def _decode_origin(stored: bytes) -> Origin | None:
     return origin and origin._replace(is_rewritten=head[:1] == b"1", digest=head[1:])
 
 
-def _entry_name(party: CallEnd) -> bytes:
+def _party_origin_key(party: CallEnd) -> bytes:
     return (b"caller " if party.is_caller else b"callee ") + party.tag[:MAX_TAG_BYTES]
 
 
 def _stored_origins(payload: bytes) -> dict[bytes, bytes]:
-    return dict(decode_pairs(read_extension_field(payload, FIELD)))
+    return dict(decode_pairs(read_extension_field(payload, ORIGINS_RECORD_FIELD)))
 
 
 def has_origins(dialog: Dialog) -> bool:
     """Return True if a dialog's record has an origin for any party."""
-    return read_extension_field(dialog.encoded_record, FIELD) != b""
+    return read_extension_field(dialog.encoded_record, ORIGINS_RECORD_FIELD) != b""
 
 
 def continue_session(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> bytes:
@@ -92,7 +92,7 @@ def continue_session(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> byte
     dialog = None if own is None else tracker.get_dialog(party.key)
     if own is None or dialog is None:
         return sdp
-    name, sent = _entry_name(party), [own]
+    name, sent = _party_origin_key(party), [own]
 
     def update(payload: bytes) -> dict[bytes, bytes]:
         known = _stored_origins(payload)
@@ -103,7 +103,7 @@ def continue_session(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> byte
             sent[0] = last._replace(is_rewritten=True, digest=own.digest, version=version)
         if known.get(name) == sent[0].encode():
             return {}
-        return {FIELD: encode_pairs([*(known | {name: sent[0].encode()}).items()])}
+        return {ORIGINS_RECORD_FIELD: encode_pairs([*(known | {name: sent[0].encode()}).items()])}
 
     dialog.update_extensions(update)
     if sent[0].line() == own.line():
@@ -112,7 +112,10 @@ def continue_session(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> byte
 
 
 def _initial_origin(dialog: Dialog, party: CallEnd) -> Origin | None:
-    """Return the origin that a party received during call setup, unless a relay rewrote it."""
+    """Return the SDP o= line that a party received during call setup.
+
+    The result is None if that line is unknown or a media relay rewrote it.
+    """
     record = dialog.record()
     leg = record.find_callee(party.tag)
     if leg is None or (is_media_anchored(dialog) and load_media_session(dialog).engine):
@@ -133,12 +136,16 @@ def store_relay_origins(dialog: Dialog) -> None:
         for is_caller, peer_tag in ((True, leg.tag), (False, record.caller.tag)):
             origin = parse_origin(sides[peer_tag].sent) if peer_tag in sides else None
             if origin is not None and leg.is_confirmed:
-                sent[_entry_name(CallEnd(record.key, b"", leg.tag, is_caller))] = origin.encode()
+                sent[_party_origin_key(CallEnd(record.key, b"", leg.tag, is_caller))] = (
+                    origin.encode()
+                )
 
     def update(payload: bytes) -> dict[bytes, bytes]:
         known = _stored_origins(payload)
         return (
-            {} if sent.keys() <= known.keys() else {FIELD: encode_pairs([*(sent | known).items()])}
+            {}
+            if sent.keys() <= known.keys()
+            else {ORIGINS_RECORD_FIELD: encode_pairs([*(sent | known).items()])}
         )
 
     dialog.update_extensions(update)
@@ -161,8 +168,8 @@ class OriginRewriter:
     ) -> None:
         self.tracker = tracker
         self.media = media
-        self.sender = _party_in(sender_dialog, sender_dialog.from_caller)
-        self.receiver = _party_in(receiver_dialog, not receiver_dialog.from_caller)
+        self.sender = _dialog_call_end(sender_dialog, sender_dialog.from_caller)
+        self.receiver = _dialog_call_end(receiver_dialog, not receiver_dialog.from_caller)
 
     def rewrite_sdp(
         self,
@@ -204,6 +211,6 @@ def with_next_version(tracker: DialogTracker, party: CallEnd, message: Message) 
     return message if continued == sdp else with_sdp(message, continued)
 
 
-def _party_in(dialog: Dialog, is_caller: bool) -> CallEnd:
+def _dialog_call_end(dialog: Dialog, is_caller: bool) -> CallEnd:
     tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_TAG)
     return CallEnd(dialog.key, dialog.did, tag, is_caller)

@@ -22,19 +22,19 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.transfer import Transfer
 
 
-def due_refresh_sdp(record: DialogRecord, plan: TransferState, now: int) -> bytes:
+def due_refresh_sdp(record: DialogRecord, transfer_state: TransferState, now: int) -> bytes:
     """Return the SDP to repeat in a session refresh re-INVITE to the transferee.
 
     The result is empty if no refresh is due, or if an SDP offer is still unanswered.
     """
-    timer = active_session_timers(record).get(not plan.transferor_is_caller)
+    timer = active_session_timers(record).get(not transfer_state.transferor_is_caller)
     if timer is None or timer.refresh_method != b"INVITE" or timer.deadline > now:
         return b""
-    if plan.step != STEP_CALLING_TARGET or plan.bye_pending:
+    if transfer_state.step != STEP_CALLING_TARGET or transfer_state.bye_pending:
         return b""
-    if plan.moh_reinvite_cseq or plan.interim_ack_cseq:
-        return plan.interim_answer_sdp or plan.moh_offer_sdp
-    other = find_party_leg(record, plan.transferor_end(record.key))
+    if transfer_state.moh_reinvite_cseq or transfer_state.interim_ack_cseq:
+        return transfer_state.interim_answer_sdp or transfer_state.moh_offer_sdp
+    other = find_party_leg(record, transfer_state.transferor_end(record.key))
     return b"" if other is None else other.sdp
 
 
@@ -45,14 +45,16 @@ class SessionRefreshReinvite(Reinvite):
         self,
         transfer: Transfer,
         moved: CallEnd,
-        plan: TransferState,
-        text: bytes,
+        transfer_state: TransferState,
+        sdp: bytes,
         on_sdp: SdpCallback,
     ) -> None:
-        super().__init__(transfer, moved, "session_refresh_cseq", text, on_sdp)
-        self.cseq = plan.session_refresh_cseq
+        super().__init__(transfer, moved, "session_refresh_cseq", sdp, on_sdp)
+        self.cseq = transfer_state.session_refresh_cseq
         # other SDPs are stored as the media relay rewrote them
-        self.uses_media_relay = not plan.interim_answer_sdp and plan.moh_reinvite_cseq > 0
+        self.uses_media_relay = (
+            not transfer_state.interim_answer_sdp and transfer_state.moh_reinvite_cseq > 0
+        )
 
     def send_reinvite(self) -> None:
         """Send the refresh; after a worker crash, resend it with the stored CSeq."""

@@ -68,7 +68,7 @@ from proxy.features.b2bua.offer_answer import (
     reusable_sdp_offer,
     update_target_sdp,
 )
-from proxy.features.b2bua.recall import may_recall, recall_plan
+from proxy.features.b2bua.recall import build_recall_state, may_recall
 from proxy.features.b2bua.refer import refer_notify_content
 from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, ignore_sdp
 from proxy.features.b2bua.session_refresh import due_refresh_sdp
@@ -90,18 +90,19 @@ if TYPE_CHECKING:
 OFFER_TIMER, GLARE_TIMER, CLEANUP_TIMER, WATCHDOG_TIMER = range(4)  # timer IDs
 OPEN_OFFER_TIMEOUT_S: Final = 5.0  # time to answer an offer; phones hang up after 32 s (§13.3.1.4)
 RESPONSE_WAIT_S: Final = 2.0  # wait for the response to the final NOTIFY, or to a BYE when parking
-SUCCESS: Final = b"200 OK"
+SIPFRAG_200_OK: Final = b"200 OK"
 SIPFRAG: Final = b"message/sipfrag;version=2.0"
 
-PlanUpdate = Callable[[DialogRecord, TransferState], bool]
+TransferStateUpdate = Callable[[DialogRecord, TransferState], bool]
 CseqPairs = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cseqs`
 
 
 class BridgeEndpoint(NamedTuple):
-    """The data about one of the two calls that a transfer is about to bridge.
+    """One of the two calls that a transfer is about to bridge.
 
-    It holds the end of the call that the transferor leaves, the call's ID in CDRs, and the dialog
-    flags that both calls share.
+    `vacant_end` is the end (caller or callee) that the transferor leaves. `cdr_call_id` is the
+    call's ID in CDRs, and `shared_dialog_flags` are the dialog flags that are copied to the other
+    call.
     """
 
     vacant_end: CallEnd
@@ -133,7 +134,7 @@ class Transfer(TimerOwner):
         self.reinvite_seeds: dict[CallEnd, bytes] = {}
         self.is_backing_off = False  # our re-INVITE met glare and will be retried
         self.glare_retries = 0  # number of retries after glare
-        self.acknowledgement: AckRequest | None = None
+        self.ack_request: AckRequest | None = None
         self.music_on_hold: MusicOnHold | None = None  # the transferee's hold or music
         self.is_hold_pending = False  # the transferor's hold re-INVITE is pending
         self.is_retired = False  # if True, a plan in the dialog belongs to a later transfer
@@ -156,8 +157,12 @@ class Transfer(TimerOwner):
 
     def on_2xx(self, response: Message) -> None:
         """Handle the transfer target's 2xx: pass its SDP on to the transferee."""
-        dialog, plan = self.load_dialog_and_state()
-        if dialog is None or plan is None or plan.step in (STEP_BRIDGED, STEP_FAILED):
+        dialog, transfer_state = self.load_dialog_and_state()
+        if (
+            dialog is None
+            or transfer_state is None
+            or transfer_state.step in (STEP_BRIDGED, STEP_FAILED)
+        ):
             if response.to_tag == self.target_tag:
                 self._ack_target()  # the ACK was lost
             else:
@@ -167,24 +172,24 @@ class Transfer(TimerOwner):
             partial(self.on_2xx, response)
         ):
             return
-        if plan.target_call_tag not in (b"", response.to_tag):
+        if transfer_state.target_call_tag not in (b"", response.to_tag):
             self.reject_late_2xx(response, self.invite)
             return
         if self.target_tag:  # retransmission
             self._ack_target()
             return
-        self.target_tag, plan.target_call_tag = response.to_tag, response.to_tag
-        plan.target_sdp = extract_sdp(response)
+        self.target_tag, transfer_state.target_call_tag = response.to_tag, response.to_tag
+        transfer_state.target_sdp = extract_sdp(response)
         if (
-            not plan.target_sdp
+            not transfer_state.target_sdp
             and self.early_sdp_response is not None
             and self.early_sdp_response.to_tag == self.target_tag
         ):
-            plan.target_sdp = extract_sdp(self.early_sdp_response)
-        if plan.sdp_offered_to_target:  # the ACK needs no SDP, so it can be sent now
-            plan.target_ack_cseq = self._last_target_cseq(plan)
-        if plan.target_sdp:
-            self._start_moving_transferee(plan)
+            transfer_state.target_sdp = extract_sdp(self.early_sdp_response)
+        if transfer_state.sdp_offered_to_target:  # the ACK needs no SDP, so it can be sent now
+            transfer_state.target_ack_cseq = self._last_target_cseq(transfer_state)
+        if transfer_state.target_sdp:
+            self._start_moving_transferee(transfer_state)
         else:
             self.abort_after_answer(b"488 Not Acceptable Here")
 
@@ -196,34 +201,40 @@ class Transfer(TimerOwner):
             dialog_key(response.call_id, response.from_tag), response.to_tag, answer
         )
 
-    def _hang_up_target(self, plan: TransferState, tag: bytes) -> None:
+    def _hang_up_target(self, transfer_state: TransferState, tag: bytes) -> None:
         """Send ACK and BYE to the transfer target."""
-        answer = b"" if plan.sdp_offered_to_target else inactive_sdp(plan.target_sdp)
-        self.acknowledgement = self._ack_and_bye(plan.target_call_key, tag, answer)
+        answer = (
+            b"" if transfer_state.sdp_offered_to_target else inactive_sdp(transfer_state.target_sdp)
+        )
+        self.ack_request = self._ack_and_bye(transfer_state.target_call_key, tag, answer)
 
-    def _ack_and_bye(self, key: bytes, tag: bytes, answer: bytes) -> AckRequest | None:
+    def _ack_and_bye(self, key: bytes, tag: bytes, sdp_answer: bytes) -> AckRequest | None:
         """Send ACK and BYE for a 2xx; for its retransmissions, only the ACK."""
         end = CallEnd(key, b"", tag, False)
         if end in self.late_2xx_acks:
             self.late_2xx_acks[end].send()
-        elif (ack := self.bridges.ack_and_bye(key, tag, answer)) is not None:
+        elif (ack := self.bridges.ack_and_bye(key, tag, sdp_answer)) is not None:
             self.late_2xx_acks[end] = ack
         return self.late_2xx_acks.get(end)
 
-    def _last_target_cseq(self, plan: TransferState) -> int:
+    def _last_target_cseq(self, transfer_state: TransferState) -> int:
         """Return the last CSeq sent to the transfer target, or 0 if its leg is gone."""
-        new = self.bridges.load_dialog(plan.target_call_key)
-        leg = None if new is None else new.record().find_callee(plan.target_call_tag)
-        return 0 if leg is None else last_sent_cseq(leg, bool(plan.target_is_caller))
+        new = self.bridges.load_dialog(transfer_state.target_call_key)
+        leg = None if new is None else new.record().find_callee(transfer_state.target_call_tag)
+        return 0 if leg is None else last_sent_cseq(leg, bool(transfer_state.target_is_caller))
 
-    def _start_moving_transferee(self, plan: TransferState) -> None:
+    def _start_moving_transferee(self, transfer_state: TransferState) -> None:
         """Store the transfer target's SDP and offer it to the transferee in a re-INVITE."""
-        number = plan.transferee_reinvite_cseq if plan.step == STEP_MOVING_TRANSFEREE else 0
+        number = (
+            transfer_state.transferee_reinvite_cseq
+            if transfer_state.step == STEP_MOVING_TRANSFEREE
+            else 0
+        )
         if self.advance_state_machine(
             TransferEvent.TARGET_SDP,
-            target_call_tag=plan.target_call_tag,
-            target_sdp=plan.target_sdp,
-            target_ack_cseq=plan.target_ack_cseq,
+            target_call_tag=transfer_state.target_call_tag,
+            target_sdp=transfer_state.target_sdp,
+            target_ack_cseq=transfer_state.target_ack_cseq,
             transferee_reinvite_cseq=number,
         ):
             self._ack_target()
@@ -231,100 +242,108 @@ class Transfer(TimerOwner):
 
     def continue_attended_transfer(self) -> None:
         """Continue an attended transfer: request the target's SDP offer, or act on the result."""
-        dialog, plan = self.load_dialog_and_state()
-        if dialog is None or plan is None:
+        dialog, transfer_state = self.load_dialog_and_state()
+        if dialog is None or transfer_state is None:
             return
-        if plan.failure_reason:
-            self.abort_after_answer(plan.failure_reason)
-        elif not plan.target_sdp:
-            moved = transferee_party(dialog, plan)
+        if transfer_state.failure_reason:
+            self.abort_after_answer(transfer_state.failure_reason)
+        elif not transfer_state.target_sdp:
+            moved = transferee_party(dialog, transfer_state)
             other = self.bridges.load_dialog(moved.key)
-            offer = plan.transferee_updated_sdp or (
+            offer = transfer_state.transferee_updated_sdp or (
                 reusable_sdp_offer(other, moved) if other else b""
             )
-            name = connected_line_header(self.bridges.tracker, moved, plan.refer)
-            if not request_target_offer(self.bridges, self.key, plan, offer, name):
+            name = connected_line_header(self.bridges.tracker, moved, transfer_state.refer)
+            if not request_target_offer(self.bridges, self.key, transfer_state, offer, name):
                 self.fail(b"481 Call/Transaction Does Not Exist")
         elif not self.target_tag:
-            self.target_tag = plan.target_call_tag
-            if plan.step != STEP_UPDATING_TARGET:
-                self._start_moving_transferee(plan)
+            self.target_tag = transfer_state.target_call_tag
+            if transfer_state.step != STEP_UPDATING_TARGET:
+                self._start_moving_transferee(transfer_state)
                 return
             self._ack_target()  # the ACK may not have been sent before a crash
-            TargetReinvite(self, plan).send_reinvite()
+            TargetReinvite(self, transfer_state).send_reinvite()
 
     # -- the transferee ---------------------------------------------------------------------------
 
     def _reinvite_transferee(self) -> None:
         """Send the transfer target's SDP to the transferee, or ask the transferee for an offer."""
-        dialog, plan = self.load_dialog_and_state()
-        if dialog is None or plan is None:
+        dialog, transfer_state = self.load_dialog_and_state()
+        if dialog is None or transfer_state is None:
             return
-        moved = transferee_party(dialog, plan)
-        if plan.transferor_left:
+        moved = transferee_party(dialog, transfer_state)
+        if transfer_state.transferor_left:
             self.control_relay_music(moved, stop_music)
-        if plan.bye_pending:
+        if transfer_state.bye_pending:
             self.abort_after_answer(b"487 Request Terminated")
-        elif _has_transferee_accepted_target(plan):
-            self.start_bridging(plan.target_ack_cseq, b"")
-        elif plan.sdp_offered_to_target and plan.needs_transferee_offer:
+        elif _has_transferee_accepted_target(transfer_state):
+            self.start_bridging(transfer_state.target_ack_cseq, b"")
+        elif transfer_state.sdp_offered_to_target and transfer_state.needs_transferee_offer:
             self.request_transferee_offer(partial(on_transferee_offer, self))
-        elif plan.sdp_offered_to_target and self.answer_open_offer(
-            plan.target_sdp, partial(self.start_bridging, plan.target_ack_cseq, b"")
+        elif transfer_state.sdp_offered_to_target and self.answer_open_offer(
+            transfer_state.target_sdp,
+            partial(self.start_bridging, transfer_state.target_ack_cseq, b""),
         ):
             return  # the target's SDP answered the transferee's open offer
         elif not self.answer_open_offer(b"", self._reinvite_transferee):
-            TransfereeReinvite(self, moved, plan).send_reinvite()
+            TransfereeReinvite(self, moved, transfer_state).send_reinvite()
 
-    def request_transferee_offer(self, then: SdpCallback) -> None:
-        """Ask the transferee for an SDP offer, and pass it to the callback `then`.
+    def request_transferee_offer(self, on_sdp: SdpCallback) -> None:
+        """Ask the transferee for an SDP offer, and pass it to the callback `on_sdp`.
 
         An offer that the transferee has already made, and that is still unanswered, is reused.
         """
-        dialog, plan = self.load_dialog_and_state()
-        if dialog is None or plan is None:
+        dialog, transfer_state = self.load_dialog_and_state()
+        if dialog is None or transfer_state is None:
             return
         if (
             self.offer_request is not None
             and self.offer_request.received_sdp
             and not self.offer_request.is_answered
         ):
-            then(self.offer_request.received_sdp, self.offer_request.received_sdp)
+            on_sdp(self.offer_request.received_sdp, self.offer_request.received_sdp)
             return
-        if plan.interim_answer_sdp:
+        if transfer_state.interim_answer_sdp:
             # the previous offer has been answered
             self.set_stored_state_fields(interim_answer_sdp=b"", interim_ack_cseq=0)
-        self.offer_request = TransfereeOfferRequest(self, transferee_party(dialog, plan), then)
-        if plan.target_call_tag:
-            name = connected_line_header(self.bridges.tracker, plan.target_end)
+        self.offer_request = TransfereeOfferRequest(
+            self, transferee_party(dialog, transfer_state), on_sdp
+        )
+        if transfer_state.target_call_tag:
+            name = connected_line_header(self.bridges.tracker, transfer_state.target_end)
             self.offer_request.connected_line = name
         self.offer_request.send_reinvite()
 
-    def answer_open_offer(self, answer: bytes, then: Callable[[], None]) -> bool:
+    def answer_open_offer(self, sdp_answer: bytes, on_done: Callable[[], None]) -> bool:
         """Send an ACK with the answer to the transferee's unanswered SDP offer.
 
-        If `answer` is empty, the transferee is put on hold. Return False if no offer is waiting for
-        an answer.
+        If `sdp_answer` is empty, the transferee is put on hold. Return False if no offer is waiting
+        for an answer.
         """
-        dialog, plan = self.load_dialog_and_state()
-        if dialog is None or plan is None or plan.interim_answer_sdp or not plan.interim_ack_cseq:
+        dialog, transfer_state = self.load_dialog_and_state()
+        if (
+            dialog is None
+            or transfer_state is None
+            or transfer_state.interim_answer_sdp
+            or not transfer_state.interim_ack_cseq
+        ):
             return False
         self.offer_request = self.offer_request or TransfereeOfferRequest(
-            self, transferee_party(dialog, plan), ignore_sdp
+            self, transferee_party(dialog, transfer_state), ignore_sdp
         )
-        self.offer_request.cseq = plan.interim_ack_cseq
-        return self.offer_request.send_answer(answer, then)
+        self.offer_request.cseq = transfer_state.interim_ack_cseq
+        return self.offer_request.send_answer(sdp_answer, on_done)
 
-    def answer_open_offer_with_hold(self, then: Callable[[], None]) -> bool:
+    def answer_open_offer_with_hold(self, on_done: Callable[[], None]) -> bool:
         """Answer the transferee's pending SDP offer with hold, because the target still rings.
 
         Return False if no offer is waiting for an answer.
         """
-        _, plan = self.load_dialog_and_state()
+        _, transfer_state = self.load_dialog_and_state()
         return (
-            plan is not None
-            and plan.step == STEP_CALLING_TARGET
-            and self.answer_open_offer(b"", then)
+            transfer_state is not None
+            and transfer_state.step == STEP_CALLING_TARGET
+            and self.answer_open_offer(b"", on_done)
         )
 
     def start_offer_timer(self, seconds: float = OPEN_OFFER_TIMEOUT_S) -> None:
@@ -348,31 +367,31 @@ class Transfer(TimerOwner):
     def retry_transferee_reinvite(self) -> None:
         """Re-INVITE the transferee again with a new CSeq."""
         self.is_backing_off = False
-        _, plan = self.load_dialog_and_state()
-        if plan is not None and plan.step == STEP_MOVING_TRANSFEREE:
+        _, transfer_state = self.load_dialog_and_state()
+        if transfer_state is not None and transfer_state.step == STEP_MOVING_TRANSFEREE:
             self._reinvite_transferee()
 
     def pass_sdp_to_target(self, response: Message) -> None:
         """Pass the transferee's SDP through both calls' media relays to the transfer target."""
-        dialog, plan = self.load_dialog_and_state()
-        if dialog is None or plan is None:
+        dialog, transfer_state = self.load_dialog_and_state()
+        if dialog is None or transfer_state is None:
             return
-        found = self.bridges.find_party(plan.target_end)
-        other = self.bridges.load_dialog(transferee_party(dialog, plan).key)
+        found = self.bridges.find_party(transfer_state.target_end)
+        other = self.bridges.load_dialog(transferee_party(dialog, transfer_state).key)
         if found is None or other is None or not found.dialog.is_live:
-            self.set_stored_state_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
+            self.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
             self.abort_after_answer(b"487 Request Terminated")
             return
         new, record, leg = found
-        is_caller = plan.target_end.is_caller
+        is_caller = transfer_state.target_end.is_caller
         number = last_sent_cseq(leg, is_caller)
 
         def compare(message: Message) -> None:
             said = extract_sdp(message)
-            if not plan.needs_transferee_offer and is_sdp_compatible(
-                said, plan.sdp_offered_to_target, plan.target_sdp
+            if not transfer_state.needs_transferee_offer and is_sdp_compatible(
+                said, transfer_state.sdp_offered_to_target, transfer_state.target_sdp
             ):
-                self.start_bridging(plan.target_ack_cseq, b"")
+                self.start_bridging(transfer_state.target_ack_cseq, b"")
             else:
                 update_target_sdp(self, said)
 
@@ -385,7 +404,10 @@ class Transfer(TimerOwner):
             )
 
         rewrite_sdp_for_leg(
-            self.worker, other, response, compare if plan.sdp_offered_to_target else pass_on
+            self.worker,
+            other,
+            response,
+            compare if transfer_state.sdp_offered_to_target else pass_on,
         )
 
     def yield_to_target_offer(self, key: bytes) -> bool:
@@ -394,97 +416,118 @@ class Transfer(TimerOwner):
         `key` is the call in which that re-INVITE arrived. If the transfer is waiting to retry its
         own re-INVITE, the calls are bridged at once and the result is True.
         """
-        _, plan = self.load_dialog_and_state()
+        _, transfer_state = self.load_dialog_and_state()
         if (
             not self.is_backing_off
-            or plan is None
-            or not plan.target_ack_cseq
-            or plan.target_call_key != key
+            or transfer_state is None
+            or not transfer_state.target_ack_cseq
+            or transfer_state.target_call_key != key
         ):
             return False
         self.is_backing_off = False
-        self.start_bridging(plan.target_ack_cseq, b"")
+        self.start_bridging(transfer_state.target_ack_cseq, b"")
         return True
 
     # -- bridging ---------------------------------------------------------------------------------
 
-    def start_bridging(self, number: int, answer: bytes) -> None:
+    def start_bridging(self, cseq: int, sdp_answer: bytes) -> None:
         """Record that the SDP is agreed, and bridge the transferee's call to the target's.
 
-        `number` and `answer` are the CSeq and the SDP for the ACK to the transfer target.
+        `cseq` and `sdp_answer` are the CSeq and the SDP for the ACK to the transfer target.
         """
         if self.advance_state_machine(
-            TransferEvent.SDP_AGREED, transferee_sdp=answer, target_ack_cseq=number
+            TransferEvent.SDP_AGREED, transferee_sdp=sdp_answer, target_ack_cseq=cseq
         ):
             self.bridge_calls()
 
     def bridge_calls(self) -> None:
         """Bridge the transferee's and the target's dialog records; this is idempotent."""
-        dialog, plan = self.load_dialog_and_state()
-        if dialog is None or plan is None:
+        dialog, transfer_state = self.load_dialog_and_state()
+        if dialog is None or transfer_state is None:
             return
-        moved, new = transferee_party(dialog, plan), self.bridges.load_dialog(plan.target_call_key)
+        moved, new = (
+            transferee_party(dialog, transfer_state),
+            self.bridges.load_dialog(transfer_state.target_call_key),
+        )
         other = self.bridges.load_dialog(moved.key)
         if new is None or other is None or not (new.is_live and other.is_live):
-            self.target_tag = plan.target_call_tag
+            self.target_tag = transfer_state.target_call_tag
             self.abort_after_answer(b"487 Request Terminated")
             return
-        is_caller = bool(plan.target_is_caller)  # whether the target is the caller in its dialog
-        ours = CallEnd(plan.target_call_key, new.did, plan.target_call_tag, not is_caller)
+        is_caller = bool(
+            transfer_state.target_is_caller
+        )  # whether the target is the caller in its dialog
+        ours = CallEnd(
+            transfer_state.target_call_key, new.did, transfer_state.target_call_tag, not is_caller
+        )
         counts = (
             _last_cseqs(other, moved.tag, moved.is_caller),
-            _last_cseqs(new, plan.target_call_tag, is_caller),
+            _last_cseqs(new, transfer_state.target_call_tag, is_caller),
         )
         flags = MEDIA if is_media_anchored(new) or is_media_anchored(other) else 0
         there = BridgeEndpoint(ours, new.record().unique_did.encode(), flags)
         here = BridgeEndpoint(moved.opposite, other.record().unique_did.encode(), flags)
-        new.edit_record(partial(self._link_record, end=ours, partner=here, counts=counts[::-1]))
-        if plan.is_attended:
-            new.edit_record(partial(_store_consultation_exit, plan=plan))
+        new.edit_record(
+            partial(self._link_record, call_end=ours, partner=here, cseq_pairs=counts[::-1])
+        )
+        if transfer_state.is_attended:
+            new.edit_record(partial(_store_consultation_final_step, transfer_state=transfer_state))
         if moved.key != self.key:
             other.edit_record(
-                partial(self._link_record, end=moved.opposite, partner=there, counts=counts)
+                partial(
+                    self._link_record, call_end=moved.opposite, partner=there, cseq_pairs=counts
+                )
             )
 
-        def note(record: DialogRecord, plan: TransferState) -> bool:
-            if not _take_step(plan, TransferEvent.LEGS_BRIDGED):
+        def note(record: DialogRecord, transfer_state: TransferState) -> bool:
+            if not _apply_transfer_event(transfer_state, TransferEvent.LEGS_BRIDGED):
                 return False
-            plan.target_sdp = b""
-            if plan.is_attended:  # the consultation call's worker sends the ACK
-                plan.transferee_sdp, plan.target_ack_cseq = b"", 0
-            gone = CallEnd(record.key, dialog.did, plan.callee_tag, bool(plan.transferor_is_caller))
+            transfer_state.target_sdp = b""
+            if transfer_state.is_attended:  # the consultation call's worker sends the ACK
+                transfer_state.transferee_sdp, transfer_state.target_ack_cseq = b"", 0
+            gone = CallEnd(
+                record.key,
+                dialog.did,
+                transfer_state.callee_tag,
+                bool(transfer_state.transferor_is_caller),
+            )
             if moved.key == self.key:
                 self._link_record(record, gone, there, counts)
             else:
                 vacate_end(
                     record,
                     gone.opposite,
-                    call=Bridge.decode(record.bridge_state).partner_unique_did,
+                    partner_unique_did=Bridge.decode(record.bridge_state).partner_unique_did,
                 )
             return True
 
         if self.update_stored_state(note):
             self.worker.counters.add(TRANSFERS_JOINED, 1)
-        if plan.is_attended:
-            self.bridges.notify_owning_worker(plan.target_call_key)
+        if transfer_state.is_attended:
+            self.bridges.notify_owning_worker(transfer_state.target_call_key)
         self.complete_transfer()
 
     def _link_record(
-        self, record: DialogRecord, end: CallEnd, partner: BridgeEndpoint, counts: CseqPairs
+        self,
+        record: DialogRecord,
+        call_end: CallEnd,
+        partner: BridgeEndpoint,
+        cseq_pairs: CseqPairs,
     ) -> bool:
-        """Record in one of the two dialogs of a transfer that it is now bridged to the other.
+        """Store in the dialog record of one of a transfer's two calls that it is bridged to the
+        other.
 
-        `end` is the end of the call that the transferor leaves, and `partner` describes the other
-        call. `counts` has the CSeq numbers of the remaining party, then those of its new peer.
-        Return False if the leg no longer exists.
+        `call_end` is the end (caller or callee) that the transferor leaves, and `partner` describes
+        the other call. `cseq_pairs` has the last CSeq numbers of the party that stays in this call,
+        then those of the party in the other call. Return False if the leg no longer exists.
         """
-        leg = record.find_callee(end.tag)
+        leg = record.find_callee(call_end.tag)
         if leg is None:
             return False
-        rebase_cseq(leg, not end.is_caller, counts[0][0], counts[1][1])
-        vacate_end(record, end, partner.vacant_end, partner.cdr_call_id)
+        rebase_cseq(leg, not call_end.is_caller, cseq_pairs[0][0], cseq_pairs[1][1])
+        vacate_end(record, call_end, partner.vacant_end, partner.cdr_call_id)
         record.flags |= partner.shared_dialog_flags
-        if end.is_caller:
+        if call_end.is_caller:
             confirm_leg(leg, record)
         record.next_check_at = next_check_time(record, self.worker.wall, self.sender.intervals)
         return True
@@ -492,44 +535,50 @@ class Transfer(TimerOwner):
     def complete_transfer(self) -> None:
         """Complete a bridged transfer: stop the music, ACK the target and notify the transferor."""
         self.end_music_on_hold()
-        if self.acknowledgement is None:  # otherwise the target already has its ACK
+        if self.ack_request is None:  # otherwise the target already has its ACK
             self._ack_target()
-        self.notify_transferor(SUCCESS, self.release_transferor)
+        self.notify_transferor(SIPFRAG_200_OK, self.release_transferor)
 
     def _ack_target(self) -> None:
         """Send the ACK for the transfer target's 2xx, or resend it for a retransmission."""
-        if self.acknowledgement is None:
-            _, plan = self.load_dialog_and_state()
-            if plan is None or not plan.target_ack_cseq:
+        if self.ack_request is None:
+            _, transfer_state = self.load_dialog_and_state()
+            if transfer_state is None or not transfer_state.target_ack_cseq:
                 return
-            self.acknowledgement = self.bridges.build_target_ack(plan)
-            if (target_call := self.bridges.load_dialog(plan.target_call_key)) is not None:
+            self.ack_request = self.bridges.build_target_ack(transfer_state)
+            if (
+                target_call := self.bridges.load_dialog(transfer_state.target_call_key)
+            ) is not None:
                 remove_setup_state(target_call)
-        if self.acknowledgement is not None:
-            self.acknowledgement.send()
+        if self.ack_request is not None:
+            self.ack_request.send()
 
     def release_transferor(self) -> None:
         """Send BYE to the transferor after the final NOTIFY of a successful transfer."""
-        dialog, plan = self.load_dialog_and_state()
-        if dialog is None or plan is None:
+        dialog, transfer_state = self.load_dialog_and_state()
+        if dialog is None or transfer_state is None:
             return
-        joint = read_bridge(dialog.encoded_record)
-        if joint is None or joint.partner is None:
-            if plan.transferor_left:
+        bridge = read_bridge(dialog.encoded_record)
+        if bridge is None or bridge.partner is None:
+            if transfer_state.transferor_left:
                 dialog.edit_record(
-                    partial(_mark_leg_ended, tag=plan.callee_tag, now_ms=self.worker.wall_ms)
+                    partial(
+                        _mark_leg_ended, tag=transfer_state.callee_tag, now_ms=self.worker.wall_ms
+                    )
                 )
             self.close()
-            self.sender.end_call(dialog, bye_end_reason(bool(plan.transferor_is_caller)))
+            self.sender.end_call(dialog, bye_end_reason(bool(transfer_state.transferor_is_caller)))
             return
         parked = read_parking_state(dialog.encoded_record)
         parted = OneShotCallback(self.close)
         # the newly parked party must become retrievable soon
-        if parked is not None and plan.is_caller_replaced(self.key):
+        if parked is not None and transfer_state.is_caller_replaced(self.key):
             self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, parted, 0)
         elif parked is not None and not parked.local_tag:  # the call was parked at a media server
             free_parking_slot(dialog)
-        if plan.transferor_left or not self._send_bye_to_transferor(parted.on_final_status):
+        if transfer_state.transferor_left or not self._send_bye_to_transferor(
+            parted.on_final_status
+        ):
             parted.on_final_status(0)
 
     def release_transferor_early(self) -> None:
@@ -537,13 +586,17 @@ class Transfer(TimerOwner):
         _, asked = self.load_dialog_and_state()
 
         def report(status: int) -> None:
-            _, plan = self.load_dialog_and_state()
-            if asked is not None and plan is not None and plan.refer == asked.refer:
+            _, transfer_state = self.load_dialog_and_state()
+            if (
+                asked is not None
+                and transfer_state is not None
+                and transfer_state.refer == asked.refer
+            ):
                 self.on_transferor_left()  # otherwise another transfer has started meanwhile
 
         self._send_bye_to_transferor(report)
 
-    def _send_bye_to_transferor(self, report: Callable[[int], None]) -> bool:
+    def _send_bye_to_transferor(self, on_status: Callable[[int], None]) -> bool:
         """Send BYE to the transferor; return False if its leg is gone."""
         taken: list[int] = []
 
@@ -563,32 +616,36 @@ class Transfer(TimerOwner):
             return True
 
         return self.update_stored_state(take) and self._send_to_transferor(
-            "BYE", taken[0], report, RequestContent()
+            "BYE", taken[0], on_status, RequestContent()
         )
 
     def _send_to_transferor(
-        self, method: str, number: int, report: Callable[[int], None], content: RequestContent
+        self, method: str, cseq: int, on_status: Callable[[int], None], content: RequestContent
     ) -> bool:
         """Send an in-dialog request to the transferor; return False if its leg is gone."""
-        _, plan = self.load_dialog_and_state()
-        found = None if plan is None else self.bridges.find_party(plan.transferor_end(self.key))
-        if plan is None or found is None:
+        _, transfer_state = self.load_dialog_and_state()
+        found = (
+            None
+            if transfer_state is None
+            else self.bridges.find_party(transfer_state.transferor_end(self.key))
+        )
+        if transfer_state is None or found is None:
             return False
-        to = found.record, found.leg, bool(plan.transferor_is_caller)
-        self.sender.send_in_dialog_request(*to, method, number, report, content)
+        to = found.record, found.leg, bool(transfer_state.transferor_is_caller)
+        self.sender.send_in_dialog_request(*to, method, cseq, on_status, content)
         return True
 
     # -- failure ----------------------------------------------------------------------------------
 
     def abort_after_answer(self, status: bytes) -> None:
         """Fail a transfer whose target has already answered, and release the target."""
-        _, plan = self.load_dialog_and_state()
-        if plan is not None and plan.step == STEP_UPDATING_TARGET:
-            self.set_stored_state_fields(moh_reinvite_cseq=plan.transferee_reinvite_cseq)
-        if plan is not None and plan.is_attended:
-            restore_consultation(self.bridges, plan, status)
-        elif plan is not None and self.target_tag:
-            self._hang_up_target(plan, self.target_tag)
+        _, transfer_state = self.load_dialog_and_state()
+        if transfer_state is not None and transfer_state.step == STEP_UPDATING_TARGET:
+            self.set_stored_state_fields(moh_reinvite_cseq=transfer_state.transferee_reinvite_cseq)
+        if transfer_state is not None and transfer_state.is_attended:
+            restore_consultation(self.bridges, transfer_state, status)
+        elif transfer_state is not None and self.target_tag:
+            self._hang_up_target(transfer_state, self.target_tag)
         self.fail(status)
 
     def fail(self, status: bytes) -> None:
@@ -603,10 +660,10 @@ class Transfer(TimerOwner):
 
     def _log_failure(self, status: bytes) -> None:
         """Log a failed transfer; as a warning if the call was challenged or forbidden."""
-        _, plan = self.load_dialog_and_state()
+        _, transfer_state = self.load_dialog_and_state()
         log = self.worker.log
         write = log.warning if status[:3] in (b"401", b"403", b"407") else log.info
-        target = b"" if plan is None else plan.target
+        target = b"" if transfer_state is None else transfer_state.target
         write("transfer failed", call_id=self.key.partition(b"\0")[0], target=target, status=status)
 
     def _recall_transferor(self) -> bool:
@@ -621,11 +678,11 @@ class Transfer(TimerOwner):
                 return False
             if not failed.transferor_left or not may_recall(failed):
                 return False
-            plan = recall_plan(self.worker.signer, self.key, failed)
-            plan.step = failed.step
-            return _take_step(
-                plan, TransferEvent.RECALL
-            ) and self.bridges.store_transfer_and_schedule(record, plan)
+            transfer_state = build_recall_state(self.worker.signer, self.key, failed)
+            transfer_state.step = failed.step
+            return _apply_transfer_event(
+                transfer_state, TransferEvent.RECALL
+            ) and self.bridges.store_transfer_and_schedule(record, transfer_state)
 
         dialog = self.load_dialog()
         if dialog is None or self.is_retired or not dialog.edit_record(replace):
@@ -646,27 +703,29 @@ class Transfer(TimerOwner):
             return
         if self.answer_open_offer(b"", self.clean_up_after_failure) or self._recall_transferor():
             return
-        dialog, plan = self.load_dialog_and_state()
+        dialog, transfer_state = self.load_dialog_and_state()
         if (
             dialog is not None
-            and plan is not None
-            and plan.moh_reinvite_cseq
-            and plan.has_both_parties
+            and transfer_state is not None
+            and transfer_state.moh_reinvite_cseq
+            and transfer_state.has_both_parties
         ):
             self.music_on_hold = self.music_on_hold or MusicOnHold(
-                self, transferee_party(dialog, plan)
+                self, transferee_party(dialog, transfer_state)
             )
-            self.music_on_hold.reconnect_transferor(plan)
+            self.music_on_hold.reconnect_transferor(transfer_state)
             return
         left: list[TransferState] = []
 
-        def leave(record: DialogRecord, plan: TransferState) -> bool:
-            if plan.transferor_left and not record.bridge_state:
-                vacate_end(record, plan.transferor_end(record.key))
+        def leave(record: DialogRecord, transfer_state: TransferState) -> bool:
+            if transfer_state.transferor_left and not record.bridge_state:
+                vacate_end(record, transfer_state.transferor_end(record.key))
             # the transferee is in another dialog
-            elif plan.transferor_left and is_party_present(record, bool(plan.transferor_is_caller)):
-                _mark_leg_ended(record, plan.callee_tag, self.worker.wall_ms)
-            left[:] = [plan] if plan.transferor_left else []
+            elif transfer_state.transferor_left and is_party_present(
+                record, bool(transfer_state.transferor_is_caller)
+            ):
+                _mark_leg_ended(record, transfer_state.callee_tag, self.worker.wall_ms)
+            left[:] = [transfer_state] if transfer_state.transferor_left else []
             return True
 
         self.update_stored_state(leave)
@@ -676,10 +735,10 @@ class Transfer(TimerOwner):
 
     # -- NOTIFY to the transferor -----------------------------------------------------------------
 
-    def notify_transferor(self, status: bytes, then: Callable[[], None] | None = None) -> None:
+    def notify_transferor(self, status: bytes, on_done: Callable[[], None] | None = None) -> None:
         """Report the progress of the transfer to the transferor in a NOTIFY with the SIP `status`.
 
-        If the callback `then` is given, this is the final NOTIFY, and `then` runs after it.
+        If the callback `on_done` is given, this is the final NOTIFY, and `on_done` runs after it.
         """
         taken: list[int] = []
 
@@ -687,7 +746,7 @@ class Transfer(TimerOwner):
             leg = record.find_callee(plan.callee_tag)
             is_news = (
                 not plan.final_notify_only
-                or then is not None
+                or on_done is not None
                 or plan.notified_status in (b"", status)
             )
             if leg is None or plan.suppress_notify or plan.transferor_left or not is_news:
@@ -700,12 +759,12 @@ class Transfer(TimerOwner):
             taken[:] = [plan.notify_cseq, plan.refer_cseq]
             return True
 
-        once = OneShotCallback(then)
+        once = OneShotCallback(on_done)
         if not self.update_stored_state(take):
             once.on_final_status(0)
             return
-        headers, body = refer_notify_content(taken[1], status, then is not None)
-        if then is not None:
+        headers, body = refer_notify_content(taken[1], status, on_done is not None)
+        if on_done is not None:
             self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, once, 0)
         self._send_to_transferor(
             "NOTIFY", taken[0], once.on_final_status, RequestContent(headers, body, SIPFRAG)
@@ -716,13 +775,16 @@ class Transfer(TimerOwner):
     def on_transferor_left(self) -> None:
         """Continue the transfer after the transferor's BYE, with music for the transferee."""
         self.set_stored_state_fields(transferor_left=1)
-        dialog, plan = self.load_dialog_and_state()
-        if dialog is None or plan is None:
+        dialog, transfer_state = self.load_dialog_and_state()
+        if dialog is None or transfer_state is None:
             return
         # the transferor's session timer ends
-        note_timers(self.worker, dialog, {bool(plan.transferor_is_caller): None})
-        if plan.step in (STEP_CALLING_TARGET, STEP_AWAITING_OFFER) and not plan.moh_uri:
-            self.control_relay_music(transferee_party(dialog, plan), start_music)
+        note_timers(self.worker, dialog, {bool(transfer_state.transferor_is_caller): None})
+        if (
+            transfer_state.step in (STEP_CALLING_TARGET, STEP_AWAITING_OFFER)
+            and not transfer_state.moh_uri
+        ):
+            self.control_relay_music(transferee_party(dialog, transfer_state), start_music)
 
     def control_relay_music(
         self, transferee: CallEnd, action: Callable[[MediaAnchor, Dialog, bytes], None]
@@ -744,23 +806,28 @@ class Transfer(TimerOwner):
     def cancel(self) -> None:
         """Cancel the transfer because the original call is ending."""
         self.end_music_on_hold()
-        dialog, plan = self.load_dialog_and_state()
+        dialog, transfer_state = self.load_dialog_and_state()
         if dialog is not None and dialog.is_live:  # no re-INVITE may follow a BYE (§15.1.1)
             self.set_stored_state_fields(bye_pending=1)
-        if plan is not None and plan.is_attended:
-            if plan.step in (STEP_AWAITING_OFFER, STEP_MOVING_TRANSFEREE):
+        if transfer_state is not None and transfer_state.is_attended:
+            if transfer_state.step in (STEP_AWAITING_OFFER, STEP_MOVING_TRANSFEREE):
                 self.abort_after_answer(b"487 Request Terminated")
-        elif plan is not None and plan.step in (STEP_MOVING_TRANSFEREE, STEP_UPDATING_TARGET):
-            self._hang_up_target(plan, plan.target_call_tag)  # too late for a CANCEL
+        elif transfer_state is not None and transfer_state.step in (
+            STEP_MOVING_TRANSFEREE,
+            STEP_UPDATING_TARGET,
+        ):
+            self._hang_up_target(
+                transfer_state, transfer_state.target_call_tag
+            )  # too late for a CANCEL
         elif self.target_request is not None:
             self.target_request.cancel(b"", self.worker.now)
 
     def end_music_on_hold(self) -> None:
         """End the call to the music-on-hold server, if there is one."""
-        _, plan = self.load_dialog_and_state()
+        _, transfer_state = self.load_dialog_and_state()
         dialog = (
-            self.bridges.load_dialog(plan.moh_call_key)
-            if plan is not None and plan.moh_call_key
+            self.bridges.load_dialog(transfer_state.moh_call_key)
+            if transfer_state is not None and transfer_state.moh_call_key
             else None
         )
         if dialog is None or not dialog.is_live:
@@ -788,7 +855,7 @@ class Transfer(TimerOwner):
             dialog.encoded_record
         )
 
-    def update_stored_state(self, change: PlanUpdate) -> bool:
+    def update_stored_state(self, change: TransferStateUpdate) -> bool:
         """Apply `change` atomically to the stored `TransferState` and its dialog record.
 
         Return False if nothing changed.
@@ -798,8 +865,10 @@ class Transfer(TimerOwner):
         def edit(record: DialogRecord) -> bool:
             if not record.transfer_state:
                 return False
-            plan = TransferState.decode(record.transfer_state)
-            return change(record, plan) and self.bridges.store_transfer_and_schedule(record, plan)
+            transfer_state = TransferState.decode(record.transfer_state)
+            return change(record, transfer_state) and self.bridges.store_transfer_and_schedule(
+                record, transfer_state
+            )
 
         return dialog is not None and not self.is_retired and dialog.edit_record(edit)
 
@@ -824,7 +893,7 @@ class Transfer(TimerOwner):
         """
 
         def put(record: DialogRecord, plan: TransferState) -> bool:
-            if not _take_step(plan, event):
+            if not _apply_transfer_event(plan, event):
                 return False
             for name, value in values.items():
                 setattr(plan, name, value)
@@ -837,28 +906,30 @@ class Transfer(TimerOwner):
 
         This also resets its restart count and sends a session refresh if one is due.
         """
-        dialog, plan = self.load_dialog_and_state()
-        if dialog is None or plan is None:
+        dialog, transfer_state = self.load_dialog_and_state()
+        if dialog is None or transfer_state is None:
             return
-        self.set_stored_state_fields(attempts=min(plan.attempts, 1))
-        if text := due_refresh_sdp(dialog.record(), plan, self.worker.wall):
+        self.set_stored_state_fields(attempts=min(transfer_state.attempts, 1))
+        if text := due_refresh_sdp(dialog.record(), transfer_state, self.worker.wall):
             self.music_on_hold = self.music_on_hold or MusicOnHold(
-                self, transferee_party(dialog, plan)
+                self, transferee_party(dialog, transfer_state)
             )
-            self.music_on_hold.refresh_session(plan, text)
+            self.music_on_hold.refresh_session(transfer_state, text)
 
     def close(self) -> None:
         """End the transfer: remove its state from the dialog record and stop running it."""
 
         def edit(record: DialogRecord) -> bool:
-            plan = TransferState.decode(record.transfer_state)
-            bit = BYE_TO_CALLER if plan.transferor_is_caller else BYE_TO_CALLEE
-            mark_bye_done(record, plan.callee_tag, bit, self.worker.wall, self.sender.intervals)
+            transfer_state = TransferState.decode(record.transfer_state)
+            bit = BYE_TO_CALLER if transfer_state.transferor_is_caller else BYE_TO_CALLEE
+            mark_bye_done(
+                record, transfer_state.callee_tag, bit, self.worker.wall, self.sender.intervals
+            )
             return self.bridges.store_transfer_and_schedule(record, None)
 
         self.end_music_on_hold()
-        dialog, plan = self.load_dialog_and_state()
-        if dialog is not None and plan is not None:
+        dialog, transfer_state = self.load_dialog_and_state()
+        if dialog is not None and transfer_state is not None:
             dialog.edit_record(edit)
         self.stop_running_on_worker()
 
@@ -871,9 +942,11 @@ class Transfer(TimerOwner):
         """Stop running the transfer if its stored state is gone and no INVITE is pending."""
         if self.bridges.transfers.get(self.key) is not self:
             return
-        _, plan = self.load_dialog_and_state()
+        _, transfer_state = self.load_dialog_and_state()
         server = None if self.target_request is None else self.target_request.server
-        if plan is None and (server is None or server.state > TransactionState.PROCEEDING):
+        if transfer_state is None and (
+            server is None or server.state > TransactionState.PROCEEDING
+        ):
             self.stop_running_on_worker()
         else:
             self._start_timer(WATCHDOG_TIMER)
@@ -905,64 +978,71 @@ class Transfer(TimerOwner):
         elif timer == CLEANUP_TIMER:
             if self.invite is not None:
                 self.bridges.loopback.handlers.pop(self.invite.branch, None)
-            self.acknowledgement = self.offer_request = None
+            self.ack_request = self.offer_request = None
             if self.music_on_hold is not None:
                 self.music_on_hold.detach_from_media_server()
                 self.music_on_hold = None
 
 
-def _take_step(plan: TransferState, event: TransferEvent) -> bool:
+def _apply_transfer_event(transfer_state: TransferState, event: TransferEvent) -> bool:
     """Move a transfer to the step that follows `event`; return False if the event is ignored."""
-    step = next_transfer_step(plan.step, event)
+    step = next_transfer_step(transfer_state.step, event)
     if step is not None:
-        plan.step = step
+        transfer_state.step = step
     return step is not None
 
 
-def _has_transferee_accepted_target(plan: TransferState) -> bool:
+def _has_transferee_accepted_target(transfer_state: TransferState) -> bool:
     """Return True if an attended transfer needs no further re-INVITE to the transferee.
 
     That is so if the transfer target has accepted the transferee's SDP without changing the media
     address that the transferee already knows.
     """
-    if not plan.accepted_target_sdp or not plan.sdp_offered_to_target:
+    if not transfer_state.accepted_target_sdp or not transfer_state.sdp_offered_to_target:
         return False
-    return not has_media_address_changed(plan.target_sdp, plan.accepted_target_sdp)
+    return not has_media_address_changed(
+        transfer_state.target_sdp, transfer_state.accepted_target_sdp
+    )
 
 
-def transferee_party(dialog: Dialog, plan: TransferState) -> CallEnd:
+def transferee_party(dialog: Dialog, transfer_state: TransferState) -> CallEnd:
     """Return a reference to the transferee's end of its call.
 
     The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
     is bridged to `dialog`.
     """
-    joint = read_bridge(dialog.encoded_record)
+    bridge = read_bridge(dialog.encoded_record)
     if (
-        joint is not None
-        and joint.partner is not None
-        and joint.is_caller_vacant != plan.transferor_is_caller
+        bridge is not None
+        and bridge.partner is not None
+        and bridge.is_caller_vacant != transfer_state.transferor_is_caller
     ):
-        return joint.partner.opposite
-    return CallEnd(dialog.key, dialog.did, plan.callee_tag, not plan.transferor_is_caller)
+        return bridge.partner.opposite
+    return CallEnd(
+        dialog.key, dialog.did, transfer_state.callee_tag, not transfer_state.transferor_is_caller
+    )
 
 
-def _store_consultation_exit(record: DialogRecord, plan: TransferState) -> bool:
+def _store_consultation_final_step(record: DialogRecord, transfer_state: TransferState) -> bool:
     """Store the last step of an attended transfer in the record of the consultation call.
 
     That call's worker then sends the ACK to the transfer target and releases the transferor.
     """
     left = TransferState(
         STEP_BRIDGED,
-        callee_tag=plan.target_call_tag,
-        transferor_is_caller=int(not plan.target_is_caller),
+        callee_tag=transfer_state.target_call_tag,
+        transferor_is_caller=int(not transfer_state.target_is_caller),
         suppress_notify=1,
     )
     left.target_call_key, left.target_call_tag, left.target_is_caller = (
         record.key,
-        plan.target_call_tag,
-        plan.target_is_caller,
+        transfer_state.target_call_tag,
+        transfer_state.target_is_caller,
     )
-    left.transferee_sdp, left.target_ack_cseq = plan.transferee_sdp, plan.target_ack_cseq
+    left.transferee_sdp, left.target_ack_cseq = (
+        transfer_state.transferee_sdp,
+        transfer_state.target_ack_cseq,
+    )
     store_transfer_state(record, left)
     return True
 

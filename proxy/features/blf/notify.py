@@ -14,7 +14,7 @@ from proxy.subscriptions.notification import Notification
 from proxy.subscriptions.subscriptions import WATCHER_URI_FIELD, Subscriptions
 
 TERMINATING_STATUSES = (408, 481)  # these end the subscription; any other response keeps it
-LAST_INITIAL_NOTICE = 30  # highest notice number within a subscription's first three seconds
+LAST_INITIAL_NOTIFY_NUMBER = 30  # highest notice number within a subscription's first three seconds
 # those are retransmitted only this long: the subscriber may not exist
 INITIAL_NOTIFY_TIMEOUT_S = 10.0
 
@@ -63,7 +63,7 @@ class NotifySender:
         request = NotifyRequest(self.worker, "NOTIFY", this, build, answered)
         self.in_flight[name] = request
         request.send_to(way.next_hop, way.socket)
-        if notice.cseq <= LAST_INITIAL_NOTICE:
+        if notice.cseq <= LAST_INITIAL_NOTIFY_NUMBER:
             self.worker.layer.timers.start(self.worker.now, INITIAL_NOTIFY_TIMEOUT_S, request, 0)
 
     def _on_notify_result(self, notice: Notification, status: int) -> None:

@@ -11,7 +11,7 @@ from proxy.dialog.nat import caller_real_address
 from proxy.dialog.route_set import remote_target, routes_to_caller
 from proxy.errors import LockTimeout, TableFull
 from proxy.features.auth.authentication import Authentication
-from proxy.features.auth.result_cache import FOUND
+from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.sender import authenticate, needs_authentication
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
 from proxy.limits.bounds import MAX_WATCHED_USERS, MAX_WATCHERS
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 MAX_EXPIRES_S: Final = 3_600  # also the default without Expires (RFC 4235 §3.4)
 
 
-async def handle_blf_subscribe(request: ProxyRequest, strangers: bool) -> bool:
+async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> bool:
     """Handle a SUBSCRIBE for a local user's state; return False for any other request.
 
     An in-dialog SUBSCRIBE is not challenged, because it has to know the dialog's tags.
@@ -58,7 +58,7 @@ async def handle_blf_subscribe(request: ProxyRequest, strangers: bool) -> bool:
         known = subscriptions.find_subscription(aor, name) if aor else None
     if message.to_tag:
         status = 0 if known is not None and _matches_subscription(message, known, wall) else 481
-    elif not strangers and not is_same_tenant(
+    elif not allow_anyone and not is_same_tenant(
         request.worker, parse_uri(message.from_uri), aor.rpartition(b"@")[2] or home
     ):
         status = 403
@@ -127,7 +127,7 @@ async def _resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | Non
     realm = auth.realm_for_uri(request, uri)
     domain = auth.subscriber_domain_for_uri(request, uri, realm)
     found = await users.lookup(auth.subscriber_query(unescape_user(uri.user), realm, domain))
-    return aor if found is None or found.state == FOUND else None
+    return aor if found is None or found.state == RESULT_FOUND else None
 
 
 def _is_same_phone(old: Binding, new: Binding) -> bool:
@@ -167,11 +167,11 @@ def event_package(message: Message) -> bytes:
     return parse_event_package(message.header(EVENT) or b"")
 
 
-def _matches_subscription(message: Message, known: Binding, now: int) -> bool:
+def _matches_subscription(message: Message, existing: Binding, now: int) -> bool:
     """Return True if a request belongs to a live subscription or is a retransmission."""
-    is_last = message.cseq <= known.cseq
-    return known.extensions.get(fields.LOCAL_TAG_FIELD) == message.to_tag and (
-        is_last or known.is_live(now)
+    is_last = message.cseq <= existing.cseq
+    return existing.extensions.get(fields.LOCAL_TAG_FIELD) == message.to_tag and (
+        is_last or existing.is_live(now)
     )
 
 
@@ -181,7 +181,7 @@ def requested_expires(message: Message) -> int:
     return min(int(asked[:10]), MAX_EXPIRES_S) if asked.isdigit() else MAX_EXPIRES_S
 
 
-def _build_subscription(request: ProxyRequest, known: Binding | None, expires: int) -> Binding:
+def _build_subscription(request: ProxyRequest, existing: Binding | None, expires: int) -> Binding:
     """Build the stored subscription record from a SUBSCRIBE."""
     message, worker = request.message, request.worker
     listener: Address = worker.identity.listeners[request.listener]
@@ -189,13 +189,15 @@ def _build_subscription(request: ProxyRequest, known: Binding | None, expires: i
     watcher.instance = subscription_id(message.call_id, message.from_tag)
     watcher.received = caller_real_address(message, request.source)
     watcher.path = routes_to_caller(message)
-    if known is not None and message.to_tag:
-        watcher.path = known.path  # the route set does not change within a dialog (RFC 3261 §12.2)
+    if existing is not None and message.to_tag:
+        watcher.path = (
+            existing.path
+        )  # the route set does not change within a dialog (RFC 3261 §12.2)
         if not watcher.contact:
-            watcher.contact, watcher.received = known.contact, known.received
+            watcher.contact, watcher.received = existing.contact, existing.received
     watcher.socket = listener.uri_target
     watcher.expires = expires
-    watcher.methods = worker.wall if known is None else known.methods
+    watcher.methods = worker.wall if existing is None else existing.methods
     watcher.extensions = {
         fields.EVENT_FIELD: message.header(EVENT) or b"dialog",
         fields.LOCAL_TAG_FIELD: message.to_tag or worker.signer.local_to_tag(message),

@@ -37,20 +37,20 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 from proxy.transaction.layer cimport Transaction
 
-cdef int FAILED, UNCONFIRMED, DELETED
-cdef int AT_ANSWERED, AT_FLAGS, AT_LEGS, AT_OWNER, AT_STATE
+cdef int END_REASON_FAILED, STATE_UNCONFIRMED, STATE_DELETED
+cdef int AT_ANSWERED, AT_FLAGS, AT_LEGS, AT_OWNER_NODE, AT_STATE
 cdef int FROM, RECORD_ROUTE, TO, VIA, LEG_NOT_REGISTERED, LEG_REAL_ADDRESS, REAL_ADDRESS
 cdef int DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
 cdef int AUTHENTICATED_FROM, ANONYMOUS_FROM
 cdef int FORWARD_NORMALLY, HAS_BRIDGE_STATE, LEG_STORE_SDP
 cdef unsigned int STORE_CALLER_SDP, NEEDS_SDP_FLAGS
-cdef bytes NOTHING
+cdef bytes EMPTY_BYTES
 
 
 cdef class CallTracker(DialogObserver):
     cdef readonly WorkerContext worker
     cdef readonly DialogTracker tracker
-    cdef ProtectedAddresses protected
+    cdef ProtectedAddresses protected_addresses
     cdef public object bridges, takeover
     cdef public unsigned int process
     @cython.locals(invite=ServerRequest, message=Message, dialog=Dialog)
@@ -79,10 +79,11 @@ cdef class CallTracker(DialogObserver):
     @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, seen=Address, contact=bytes,
                    listener=Address, socket=bytes, flags=int)
     cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
-    cdef _record_callee(self, Dialog dialog, Relay relay, Target target, Address seen, int flags)
+    cdef _record_callee(self, Dialog dialog, Relay relay, Target target, Address callee_address,
+        int flags)
     cdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)
     @cython.locals(dialog=Dialog, asking=bytes, asking_reached=bytes)
-    cdef _apply_target_refresh(self, Relay relay, bytes contact, bytes reached)
+    cdef _apply_target_refresh(self, Relay relay, bytes contact, bytes real_address)
     @cython.locals(found=Dialog)
     cdef Dialog reopen_dialog(self, BranchOwner fork)
     @cython.locals(dialog=Dialog)
@@ -111,7 +112,7 @@ cdef bint _has_identity_headers(Message invite) except -1
 @cython.locals(uri=bytes, domains=Domains)
 cdef bint _is_named_by_to(Relay relay, bytes aor) except -1
 cdef bint _is_external_target(Relay relay, Target target) except *
-@cython.locals(hidden=bytes)
+@cython.locals(hiding_state=bytes)
 cdef bytes _previous_nat_contact(Dialog dialog)
 @cython.locals(tried=list)
 cdef bint _is_route_stored(Dialog dialog, Relay relay, Target target) except -1

@@ -33,10 +33,10 @@ from proxy.dialog.layout import (
     AT_INVITE_CSEQ,
     AT_LEGS,
     AT_LIFETIME,
-    AT_OWNER,
+    AT_OWNER_NODE,
     AT_STATE,
     AUTHENTICATED_FROM,
-    CALLER_CERTIFIED,
+    CALLER_TLS_VERIFIED,
     HAS_BRIDGE_STATE,
     LEG_HAS_BYE,
     LEG_LOST,
@@ -111,11 +111,11 @@ from proxy.subscriptions.user_calls import normalize_contact
 if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64
 
-UNCONFIRMED = int(DialogState.UNCONFIRMED)
-DELETED = int(DialogState.DELETED)
-NOTHING = b""
-FAILED = int(EndReason.FAILED)
-BY_CANCEL = int(EndReason.CANCELLED)
+STATE_UNCONFIRMED = int(DialogState.UNCONFIRMED)
+STATE_DELETED = int(DialogState.DELETED)
+EMPTY_BYTES = b""
+END_REASON_FAILED = int(EndReason.FAILED)
+END_REASON_CANCELLED = int(EndReason.CANCELLED)
 SUBSCRIPTION_METHODS = ("NOTIFY", "SUBSCRIBE", "REFER")
 # result of `BridgeManager.on_in_dialog_request` for a request that is forwarded normally
 FORWARD_NORMALLY = 1
@@ -136,7 +136,7 @@ class CallTracker(DialogObserver):
     def __init__(self, worker: WorkerContext, tracker: DialogTracker) -> None:
         self.worker = worker
         self.tracker = tracker
-        self.protected = worker.features[ProtectedAddresses]
+        self.protected_addresses = worker.features[ProtectedAddresses]
         self.stores_sdp = False  # True if the policy transfers calls, which needs the latest SDP
         self.bridges: Any = None  # the manager of bridged (transferred or parked) calls
         self.takeover: Any = None  # the `CallTakeover`, if this worker resumes calls in setup
@@ -145,7 +145,9 @@ class CallTracker(DialogObserver):
     # -- requests ---------------------------------------------------------------------------------
 
     def on_initial_invite(self, request: Any) -> None:
-        """Replay an INVITE that another worker or node has already forwarded."""
+        """Restore the stored branches of an INVITE that another worker or node has already
+        forwarded.
+        """
         if self.takeover is not None:
             invite = request
             message = invite.message
@@ -167,7 +169,7 @@ class CallTracker(DialogObserver):
         rules = self.tracker.store.rules
         if relay.dialog is None and not rules.automatic:
             return 0
-        if self.create_dialog(relay, 0, 0, NOTHING):
+        if self.create_dialog(relay, 0, 0, EMPTY_BYTES):
             if relay.changes is not None:
                 self._store_rewritten_headers(relay)
             if withholds_identity(relay.message, relay.changes) or (
@@ -193,13 +195,13 @@ class CallTracker(DialogObserver):
                 return True
         listener: Address = self.worker.identity.listeners[relay.listener]
         reached = caller_real_address(message, source)
-        if source.name and self.protected.is_trusted_source(source):
-            flags |= CALLER_CERTIFIED
+        if source.name and self.protected_addresses.is_trusted_source(source):
+            flags |= CALLER_TLS_VERIFIED
         account = relay.account
         if account:
             flags |= _from_identity_flags(relay)
             account = (
-                NOTHING if flags & AUTHENTICATED_FROM else encode_pairs([(b"account", account)])
+                EMPTY_BYTES if flags & AUTHENTICATED_FROM else encode_pairs([(b"account", account)])
             )
         if self.stores_sdp:
             flags |= STORE_CALLER_SDP
@@ -221,7 +223,7 @@ class CallTracker(DialogObserver):
         uris = [
             parse_name_addr(changes.changed_value(header)).uri
             if header in relay.originals
-            else NOTHING
+            else EMPTY_BYTES
             for header in (FROM, TO)
         ]
         if contact or uris[0] or uris[1]:
@@ -239,8 +241,9 @@ class CallTracker(DialogObserver):
     def on_in_dialog_request(self, relay: Relay, dialog: Dialog) -> int:
         """Track an in-dialog request; return 0, or 481 if the dialog has already ended.
 
-        Some requests pass even then. A BYE may not have reached its receiver yet if the forwarding
-        worker crashed. Subscriptions, especially that of a REFER, outlive the call (RFC 5057 §4).
+        BYE and subscription requests are allowed even in an ended dialog. The first BYE may not
+        have reached its receiver if the forwarding worker crashed, and subscriptions, especially
+        that of a REFER, outlive the call (RFC 5057 §4).
         """
         if relay.hiding is not None and relay.hiding.is_b2bua:
             reply_locally_if_needed(relay, dialog)
@@ -299,7 +302,10 @@ class CallTracker(DialogObserver):
         record = store.read_record(dialog.key)[0]
         if record is None or format_dialog_id(record) != dialog.did or get_u64(record, AT_ANSWERED):
             return True
-        return record[AT_STATE] == DELETED and get_u16(record, AT_END_REASON) in (FAILED, BY_CANCEL)
+        return record[AT_STATE] == STATE_DELETED and get_u16(record, AT_END_REASON) in (
+            END_REASON_FAILED,
+            END_REASON_CANCELLED,
+        )
 
     def may_miss_calls(self) -> bool:
         """Return True while a peer node may have calls that have not been replicated here."""
@@ -314,9 +320,9 @@ class CallTracker(DialogObserver):
     def is_handled_elsewhere(self, relay: Relay, heard: bool, unheard: list[Branch]) -> bool:
         """Return True if another anycast node is receiving the responses to an INVITE.
 
-        That is the case if the call was answered there. It is also the case if no response arrived
-        here (`heard` is False) and that node made the last update to the dialog, or has seen
-        ringing on one of the branches `unheard`, which have had no response here.
+        That is assumed if the call was answered on that node. If no response has arrived here
+        (`heard` is False), it is also assumed when that node made the last update to the dialog, or
+        has seen ringing on one of `unheard`, the branches without a response here.
         """
         dialog, store = relay.dialog, self.tracker.store
         if dialog is None or dialog.callee_leg_offset >= 0 or not store.rules.anycast:
@@ -326,9 +332,9 @@ class CallTracker(DialogObserver):
             return False
         if get_u64(found, AT_ANSWERED) > 0:
             return True
-        if heard or found[AT_STATE] == UNCONFIRMED:
+        if heard or found[AT_STATE] == STATE_UNCONFIRMED:
             return False
-        if found[AT_STATE] == DELETED or get_u16(found, AT_OWNER) != store.rules.node:
+        if found[AT_STATE] == STATE_DELETED or get_u16(found, AT_OWNER_NODE) != store.rules.node:
             return True
         return _is_ringing_on_peer(decode(dialog.key, found), unheard)
 
@@ -361,7 +367,7 @@ class CallTracker(DialogObserver):
             self.on_bye_response(dialog, message.cseq, message.status)
             return
         seen = client.address
-        contact = NOTHING if fork.response_rewriter is None else fork.response_rewriter.contact
+        contact = EMPTY_BYTES if fork.response_rewriter is None else fork.response_rewriter.contact
         if dialog.callee_leg_offset < 0:
             listener: Address = self.worker.identity.listeners[client.listener]
             socket = listener.uri_target
@@ -402,16 +408,19 @@ class CallTracker(DialogObserver):
             _store_dialog_sdp(dialog, message.from_tag, message, relay.message)
 
     def _record_callee(
-        self, dialog: Dialog, relay: Relay, target: Target, seen: Address, flags: int
+        self, dialog: Dialog, relay: Relay, target: Target, callee_address: Address, flags: int
     ) -> None:
         """Store the CDR fields that say where an answered call went, and which user answered."""
         if _is_route_stored(dialog, relay, target):
             return
         # Billing needs the number also if the caller named the gateway in the Request-URI.
-        if flags or (not target.methods and self.protected.contains(self.worker.identity, seen)):
+        if flags or (
+            not target.methods
+            and self.protected_addresses.contains(self.worker.identity, callee_address)
+        ):
             dialog.pending_extensions = route_cdr_fields(relay, target)
             if target.methods:  # an earlier branch may have stored one
-                dialog.stage_extension(b"number", NOTHING)
+                dialog.stage_extension(b"number", EMPTY_BYTES)
         if target.aor and not _is_named_by_to(relay, target.aor):
             known = dialog.pending_extensions or {}
             dialog.pending_extensions = {**known, b"answered_by": target.aor}
@@ -424,7 +433,7 @@ class CallTracker(DialogObserver):
         ):
             self.bridges.end_other_leg(dialog)
 
-    def _apply_target_refresh(self, relay: Relay, contact: bytes, reached: bytes) -> None:
+    def _apply_target_refresh(self, relay: Relay, contact: bytes, real_address: bytes) -> None:
         """Apply a target refresh (2xx to a re-INVITE or UPDATE) to both parties' contacts."""
         dialog = relay.dialog
         if dialog is None:
@@ -432,7 +441,7 @@ class CallTracker(DialogObserver):
         asking = remote_target(relay.message)
         asking_reached = sender_real_address(asking, relay.message, relay.source)
         asking = contact_set_by_policy(relay.changes, self.worker.identity) or asking
-        dialog.on_target_refresh(asking, asking_reached, contact, reached)
+        dialog.on_target_refresh(asking, asking_reached, contact, real_address)
         if get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
             self.bridges.on_target_refresh(dialog, asking, asking_reached)
 
@@ -489,7 +498,7 @@ class CallTracker(DialogObserver):
             found = store.read_record(dialog.key)[0]
             if found is not None and _is_ringing_on_peer(decode(dialog.key, found), [branch]):
                 return
-        tag = NOTHING if message is None else message.to_tag
+        tag = EMPTY_BYTES if message is None else message.to_tag
         phone, now_ms = _branch_endpoint(branch), store.wall_ms
         dialog.edit_record(partial(end_early_legs, tag=tag, phone=phone, now_ms=now_ms))
 
@@ -556,7 +565,7 @@ class CallTracker(DialogObserver):
             self._track_in_dialog_response(response, source)
             return
         ours: Address = self.worker.identity.listeners[listener]
-        reached = real_address_for_contact(remote_target(response), NOTHING, source)
+        reached = real_address_for_contact(remote_target(response), EMPTY_BYTES, source)
         stored = find_stored_branch(dialog, response.branch)
         flags = 0 if stored is None or status < 200 else self._record_route(dialog, stored, source)
         if status >= 300:
@@ -566,10 +575,10 @@ class CallTracker(DialogObserver):
             return
         socket, destination = ours.uri_target, source.uri_target
         if status < 200:
-            dialog.on_provisional(response, socket, destination, NOTHING, reached)
+            dialog.on_provisional(response, socket, destination, EMPTY_BYTES, reached)
         else:
             discard_setup_state(dialog)
-            dialog.on_answer(response, socket, destination, NOTHING, reached, flags)
+            dialog.on_answer(response, socket, destination, EMPTY_BYTES, reached, flags)
         cseq = response.cseq
         sent = cseq + read_cseq_shift_of_response(response) if stored is None else stored.cseq
         if sent > cseq:
@@ -595,7 +604,7 @@ class CallTracker(DialogObserver):
         elif response.status < 300:
             contact = remote_target(response)
             reached = real_address_for_contact(contact, _previous_nat_contact(dialog), source)
-            dialog.on_target_refresh(NOTHING, NOTHING, contact, reached)
+            dialog.on_target_refresh(EMPTY_BYTES, EMPTY_BYTES, contact, reached)
 
     def _find_initial_dialog(self, response: Message) -> Dialog | None:
         """Return the dialog whose initial INVITE a response belongs to, or None."""
@@ -605,7 +614,7 @@ class CallTracker(DialogObserver):
             for value in response.values(RECORD_ROUTE):
                 did = parse_uri(parse_name_addr(value).uri).param(b"did")
                 if did and found is None:
-                    found = self.tracker.match_invite(response, NOTHING, did)
+                    found = self.tracker.match_invite(response, EMPTY_BYTES, did)
         return found
 
     # -- policy functions -------------------------------------------------------------------------
@@ -629,7 +638,7 @@ class CallTracker(DialogObserver):
             return False
         relay.request_uri = target
         relay.remaining_routes = routes
-        relay.drop_last = True  # the existing Route headers are replaced
+        relay.drop_last_route = True  # the existing Route headers are replaced
         relay.loop_hash = -1
         return True
 
@@ -683,7 +692,10 @@ def _is_named_by_to(relay: Relay, aor: bytes) -> bool:
 
 
 def _is_route_stored(dialog: Dialog, relay: Relay, target: Target) -> bool:
-    """Return True if a target is the only gateway tried, and its CDR fields are in the record."""
+    """Return True if the dialog record already has the CDR fields for the call's route to `target`.
+
+    That can only be the case if `target` is the only gateway that was tried.
+    """
     tried = relay.gateways_tried
     if tried is None or len(tried) != 1 or tried[0][0] is not target:
         return False
@@ -702,10 +714,12 @@ def _previous_nat_contact(dialog: Dialog) -> bytes:
     empty.
     """
     if dialog.from_caller:
-        hidden = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS)
+        hiding_state = read_leg_string(
+            dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS
+        )
     else:
-        hidden = read_dialog_string(dialog.encoded_record, REAL_ADDRESS)
-    return recipient_contact(dialog) if hidden else NOTHING
+        hiding_state = read_dialog_string(dialog.encoded_record, REAL_ADDRESS)
+    return recipient_contact(dialog) if hiding_state else EMPTY_BYTES
 
 
 def _branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
@@ -713,12 +727,12 @@ def _branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
     client = branch.client
     return normalize_contact(
         branch.target.uri
-    ), NOTHING if client is None else client.address.uri_target
+    ), EMPTY_BYTES if client is None else client.address.uri_target
 
 
-def _is_ringing_on_peer(record: DialogRecord, unheard: list[Branch]) -> bool:
+def _is_ringing_on_peer(record: DialogRecord, silent_branches: list[Branch]) -> bool:
     """Return True if one of the branches targets a phone that is ringing via another node."""
-    phones = [_branch_endpoint(branch) for branch in unheard]
+    phones = [_branch_endpoint(branch) for branch in silent_branches]
     return any(
         leg.state == DialogState.EARLY
         and not leg.flags & LEG_LOST
@@ -751,7 +765,7 @@ def end_early_legs(
     for leg in over:
         leg.state = DialogState.DELETED
         if not leg.flags & LEG_HAS_BYE:  # otherwise it was answered through another node
-            leg.ended_at_ms, leg.end_reason = now_ms, FAILED
+            leg.ended_at_ms, leg.end_reason = now_ms, END_REASON_FAILED
     return len(over) > 0
 
 

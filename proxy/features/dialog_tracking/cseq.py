@@ -14,7 +14,7 @@ from proxy.core.cseq import increase_cseq, outgoing_cseq, response_with_cseq
 from proxy.core.relay import Relay
 from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
 from proxy.dialog.dialog import UNREPLICATED_STAMP, Dialog
-from proxy.dialog.layout import LEG_GENERATED, LEG_PREV_SHIFT, LEG_SHIFT_BASE
+from proxy.dialog.layout import LEG_CSEQ_SHIFT_BASE, LEG_GENERATED_CSEQ, LEG_PREV_CSEQ_SHIFT
 from proxy.dialog.record import find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ
@@ -50,9 +50,10 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
 
 
 def raise_cseq_of_unverified_bye(relay: Relay, dialog: Dialog) -> None:
-    """Let a BYE's CSeq jump ahead if an unreachable node may have shifted its dialog's numbers.
+    """Increase a BYE's CSeq by a safety margin if the dialog's CSeq offset may be out of date.
 
-    A CSeq that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2).
+    A cluster node that is now unreachable may have sent requests of its own in the dialog. A CSeq
+    that is too low gets 500, whereas a gap is allowed (RFC 3261 §12.2.2).
     """
     if dialog.stamp == UNREPLICATED_STAMP or dialog.store.is_split():
         number = outgoing_cseq(relay) if relay.original_cseq else relay.message.cseq
@@ -72,12 +73,12 @@ def _with_initial_cseq_shift(
 ) -> bytearray | None:
     """Return a record with the shift set; None if the leg is unknown or already shifted."""
     leg = find_leg_offset(record, tag)
-    if leg < 0 or get_u32(record, leg + LEG_GENERATED):
+    if leg < 0 or get_u32(record, leg + LEG_GENERATED_CSEQ):
         return None
     draft = bytearray(record)
-    put_u32(draft, leg + LEG_GENERATED, sent)
-    put_u32(draft, leg + LEG_SHIFT_BASE, received)
-    put_u32(draft, leg + LEG_PREV_SHIFT, sent - received)
+    put_u32(draft, leg + LEG_GENERATED_CSEQ, sent)
+    put_u32(draft, leg + LEG_CSEQ_SHIFT_BASE, received)
+    put_u32(draft, leg + LEG_PREV_CSEQ_SHIFT, sent - received)
     return draft
 
 

@@ -16,7 +16,7 @@ from proxy.dialog.dialog import Dialog
 from proxy.shm.named_values import decode_pairs, encode_pairs
 from proxy.sip.message import Message
 
-FIELD: Final = b"identity"
+IDENTITY_RECORD_FIELD: Final = b"identity"
 MAX_IDENTITY_BYTES: Final = 1_024  # per party; further lines are not stored
 MAX_TAG_BYTES: Final = 64  # of a callee's tag, which is the name of its entry
 PRIVACY_ID: Final = b"Privacy: id\r\n"
@@ -39,17 +39,19 @@ def store_caller_identity(relay: Relay) -> None:
             line = header_line(name, value)
             if value not in untrusted and len(lines) + len(line) <= MAX_IDENTITY_BYTES:
                 lines += line
-    _store(dialog, b"", lines)
+    _store_identity_lines(dialog, b"", lines)
 
 
-def store_callee_privacy(dialog: Dialog, answer: Message) -> None:
+def store_callee_privacy(dialog: Dialog, response: Message) -> None:
     """Store the Privacy header of a callee's 2xx, which restricts the connected number."""
-    _store(dialog, answer.to_tag[:MAX_TAG_BYTES], _privacy_line(HeaderChanges(answer)))
+    _store_identity_lines(
+        dialog, response.to_tag[:MAX_TAG_BYTES], _privacy_line(HeaderChanges(response))
+    )
 
 
 def stored_identity(dialog: Dialog, party: CallEnd) -> bytes:
     """Return the identity and privacy header lines stored for a party of a call; empty if none."""
-    known = dict(decode_pairs(read_extension_field(dialog.encoded_record, FIELD)))
+    known = dict(decode_pairs(read_extension_field(dialog.encoded_record, IDENTITY_RECORD_FIELD)))
     return known.get(b"" if party.is_caller else party.tag[:MAX_TAG_BYTES], b"")
 
 
@@ -72,11 +74,11 @@ def _privacy_line(changes: HeaderChanges) -> bytes:
     return line if values and len(line) <= MAX_IDENTITY_BYTES else PRIVACY_ID
 
 
-def _store(dialog: Dialog, name: bytes, lines: bytes) -> None:
+def _store_identity_lines(dialog: Dialog, name: bytes, lines: bytes) -> None:
     def update(payload: bytes) -> dict[bytes, bytes]:
-        known = dict(decode_pairs(read_extension_field(payload, FIELD)))
+        known = dict(decode_pairs(read_extension_field(payload, IDENTITY_RECORD_FIELD)))
         if known.get(name, b"") == lines:
             return {}
-        return {FIELD: encode_pairs([*(known | {name: lines}).items()])}
+        return {IDENTITY_RECORD_FIELD: encode_pairs([*(known | {name: lines}).items()])}
 
     dialog.update_extensions(update)

@@ -1,11 +1,12 @@
-"""Rebuilds the fork of a call in setup by running its policy again (R22).
+"""Replay: rebuilds an unanswered call's fork after a takeover, by running the policy again (R22).
 
-Each `relay()` of that run gets the branches that the setup state has for it. Those that have
-failed fail again at once, with the same response, and those that are open get a client transaction
-with the same Via branch. So the policy arrives where the former owner was, and goes on from there.
+Each `relay()` call of that run gets the branches that the dialog record has stored for it. A branch
+that had failed fails again at once, with the same response. A pending branch gets a client
+transaction with the same Via branch. The policy thus reaches the point where it was on the previous
+worker, and continues from there.
 
 A policy may decide differently the second time, for example because a limit has been reached. The
-stored branches count nevertheless, and their result goes straight to the caller.
+stored branches are restored nevertheless, and their result goes straight to the caller.
 """
 
 from __future__ import annotations
@@ -37,9 +38,10 @@ MAX_HELD_MESSAGES: Final = 16  # further ones are dropped, and their senders ret
 
 
 class CallReplay(TimerOwner):
-    """The replay of one INVITE, from the start of its policy until its branches are restored.
+    """The rerun of the policy for an unanswered INVITE that was taken over from another worker.
 
-    `on_finished` is called after that, before the held messages are processed.
+    It lasts until the INVITE's stored branches are restored. `on_finished` is then called, before
+    the responses and CANCELs that arrived meanwhile are processed.
     """
 
     def __init__(
@@ -57,7 +59,9 @@ class CallReplay(TimerOwner):
         self.cancel_reason = state.cancel_reason if state.cancelled else None
         self.may_send_invite = not state.cancelled
         legs = dialog.record().callees
-        self.ringing_at = {leg.destination for leg in legs if leg.state == DialogState.EARLY}
+        self.ringing_destinations = {
+            leg.destination for leg in legs if leg.state == DialogState.EARLY
+        }
         self.held_messages: list[Callable[[], None]] = []
         worker = request.worker
         self.give_up_at = worker.now + MAX_REPLAY_S
@@ -92,7 +96,7 @@ class CallReplay(TimerOwner):
     # -- the core's `Replay` interface ------------------------------------------------------------
 
     def next_branch(self) -> StoredBranch:
-        """Return the first stored branch of the next `relay()`."""
+        """Return the first stored branch that the policy's next `relay()` call will restore."""
         return self.relays[0][0]
 
     def cancel_later(self, reason: bytes) -> None:
@@ -100,7 +104,9 @@ class CallReplay(TimerOwner):
         self.cancel_reason = reason
 
     def restore_relay(self, targets: list[Target] | None) -> None:
-        """Give the fork the stored branches of the next `relay()`, in place of new ones."""
+        """Restore the stored branches of one `relay()` call of the policy, instead of creating new
+        ones.
+        """
         request, fork = self.request, self.request.context
         assert fork is not None
         if targets is None:
@@ -116,7 +122,9 @@ class CallReplay(TimerOwner):
         self._wait_for_branches(fork, stored[-1].deadline_ms)
 
     def continue_without_policy(self) -> None:
-        """Restore all remaining branches, because the policy has decided differently this time."""
+        """Restore all remaining stored branches, because the rerun policy did not repeat its
+        routing.
+        """
         request, relay = self.request, self.request.relaying
         request.replay = request.coroutine = request.awaited = None
         request.dropped, request.refuser = False, b""
@@ -140,7 +148,10 @@ class CallReplay(TimerOwner):
     # -- restoring branches -----------------------------------------------------------------------
 
     def _wait_for_branches(self, fork: Fork, deadline_ms: int) -> None:
-        """Continue a restored `relay()` with what is left of its timeout, or report its failure."""
+        """Wait for the restored branches for the rest of their original timeout.
+
+        If all of them have already failed, report the failure instead.
+        """
         request, worker = self.request, self.request.worker
         outcome = request.outcome
         if fork.open_branches and deadline_ms and outcome is not None:
@@ -153,29 +164,29 @@ class CallReplay(TimerOwner):
         elif not fork.open_branches:
             fork.on_no_open_branches(worker.now)
 
-    def _restore_branch(self, fork: Fork, stored: StoredBranch, target: Target) -> None:
+    def _restore_branch(self, fork: Fork, stored_branch: StoredBranch, target: Target) -> None:
         """Add a stored branch to the fork, as failed or as waiting for responses."""
         relay = fork.relay
         tried = relay.gateways_tried or []
-        if stored.gateway and (not tried or tried[-1][1] != stored.gateway):
-            relay.gateways_tried = [*tried, (target, stored.gateway)]
-        fork.relay_number, fork.deadline_ms = stored.relay_number, stored.deadline_ms
-        branch = fork.add_branch(target, stored.breadth)
-        branch.via_branch, branch.sent_ms = stored.via_branch, stored.sent_ms
-        branch.address = branch.destination = stored.destination
-        branch.listener, branch.outgoing_cseq = stored.listener, stored.cseq
-        if stored.failure_status:
-            _restore_failure(fork, branch, stored)
+        if stored_branch.gateway and (not tried or tried[-1][1] != stored_branch.gateway):
+            relay.gateways_tried = [*tried, (target, stored_branch.gateway)]
+        fork.relay_number, fork.deadline_ms = stored_branch.relay_number, stored_branch.deadline_ms
+        branch = fork.add_branch(target, stored_branch.breadth)
+        branch.via_branch, branch.sent_ms = stored_branch.via_branch, stored_branch.sent_ms
+        branch.address = branch.destination = stored_branch.destination
+        branch.listener, branch.outgoing_cseq = stored_branch.listener, stored_branch.cseq
+        if stored_branch.failure_status:
+            _restore_failure(fork, branch, stored_branch)
             return
         fork.open_branches += 1
         branch.resume = partial(self._restore_transaction, fork)
         fork.send_branch(branch, fork.worker.now)  # which may first ask the media relay
 
     def _restore_transaction(self, fork: Fork, branch: Branch, now: float) -> None:
-        """Create an open branch's client transaction, and retransmit its INVITE.
+        """Create the client transaction of a restored pending branch, and retransmit its INVITE.
 
-        The callee then repeats its latest response, or rings if the former owner failed before it
-        could send the INVITE.
+        The callee then retransmits its latest response. If the previous worker crashed before it
+        could send the INVITE, the callee starts ringing now.
         """
         worker, relay, address = fork.worker, fork.relay, branch.destination
         assert address is not None
@@ -187,7 +198,7 @@ class CallReplay(TimerOwner):
         relay.top_via_with_received()
         invite = relay.build_branch_request(branch.target, name, listener, branch.breadth)
         call = fork.server.call_id_hash if relay.hiding is None else 0
-        is_ringing = address.uri_target in self.ringing_at
+        is_ringing = address.uri_target in self.ringing_destinations
         # Timer B would have ended an older branch without a response. If the record is out of date,
         # its callee has forgotten the transaction and would take the INVITE for a new call.
         is_recent = worker.wall_ms - branch.sent_ms < layer.transaction_timeout * 1_000
@@ -199,7 +210,7 @@ class CallReplay(TimerOwner):
             )
         else:
             branch.state = PROCEEDING
-            branch.has_provisional, branch.rang_at = True, now if is_ringing else 0.0
+            branch.has_provisional, branch.ringing_since = True, now if is_ringing else 0.0
             client = layer.restore_invite_transaction(
                 parse(invite), address, listener, branch, call
             )
@@ -209,38 +220,48 @@ class CallReplay(TimerOwner):
         fork.start_branch_timers(branch, now)
 
 
-def _restore_failure(fork: Fork, branch: Branch, stored: StoredBranch) -> None:
-    """Give a restored branch the failure that it had, ready to be forwarded."""
+def _restore_failure(fork: Fork, branch: Branch, stored_branch: StoredBranch) -> None:
+    """Set a restored branch's stored failure status and response, so that it can be forwarded."""
     branch.state, branch.context = FINAL, None
-    branch.status = branch.failure_status = stored.failure_status
-    branch.failure_response = stored.failure_response
-    if stored.failure_response:
-        response = branch.response = parse(stored.failure_response)
+    branch.status = branch.failure_status = stored_branch.failure_status
+    branch.failure_response = stored_branch.failure_response
+    if stored_branch.failure_response:
+        response = branch.response = parse(stored_branch.failure_response)
         branch.edits = identity_removal_edits(fork.worker, response, fork.server.address)
         branch.datagram = build_forwarded_response(response, branch.edits)
 
 
-def _find_target(targets: list[Target], stored: StoredBranch) -> Target | None:
+def _find_target(targets: list[Target], stored_branch: StoredBranch) -> Target | None:
     """Return the one of the policy's targets that a stored branch went to, or None."""
-    wanted = stored.target
-    if stored.gateway and len(targets) == 1 and not targets[0].methods:
+    wanted = stored_branch.target
+    if stored_branch.gateway and len(targets) == 1 and not targets[0].methods:
         copy_route(targets[0], wanted)
         return targets[0]
     for target in targets:
-        for flow in _flows(target):
+        for flow in _outbound_flow_targets(target):
             if (flow.uri, flow.received, flow.path) == (wanted.uri, wanted.received, wanted.path):
                 return flow
     return None
 
 
-def _flows(target: Target) -> list[Target]:
+def _outbound_flow_targets(target: Target) -> list[Target]:
     """Return a target and the other outbound flows to the same phone (RFC 5626)."""
-    return [target] if target.other_flow is None else [target, *_flows(target.other_flow)]
+    return (
+        [target]
+        if target.other_flow is None
+        else [target, *_outbound_flow_targets(target.other_flow)]
+    )
 
 
 def _add_untried_targets(fork: Fork, targets: list[Target], tried: list[Target]) -> None:
-    """Start the targets that were still waiting for DNS or a push, and queue those of lower q."""
-    rest = [each for each in targets if not any(flow in tried for flow in _flows(each))]
+    """Add the targets for which no branch was stored before the call was taken over.
+
+    Those that were still waiting for DNS or a push notification start now. Those with a lower
+    q-value are queued.
+    """
+    rest = [
+        each for each in targets if not any(flow in tried for flow in _outbound_flow_targets(each))
+    ]
     current_q = min(each.q for each in tried)
     parallel = [each for each in rest if each.q >= current_q and fork.open_branches]
     fork.untried_groups = group_by_q([each for each in rest if each not in parallel])

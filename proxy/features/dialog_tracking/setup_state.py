@@ -36,12 +36,12 @@ if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64, put_u16, put_u32, put_u64
     from proxy.sip.draft import put_bytes
 
-FIELD = b"branches"  # the name of the dialog record's extension field
+SETUP_STATE_FIELD = b"branches"  # the name of the dialog record's extension field
 MAX_SETUP_BYTES = 16_384  # a call with a larger state is not resumed
 CALL_HEADER_BYTES = 12
 BRANCH_HEADER_BYTES = 34
-NOTHING = b""
-_buffer = bytearray(MAX_SETUP_BYTES + BRANCH_HEADER_BYTES)
+EMPTY_BYTES = b""
+_encode_buffer = bytearray(MAX_SETUP_BYTES + BRANCH_HEADER_BYTES)
 
 
 class StoredBranch:
@@ -77,62 +77,62 @@ class SetupState:
         self.branches = [StoredBranch(block) for block in branches]
 
 
-def store_setup_state(dialog: Dialog, fork: Any, process: int) -> None:
-    """Write the state of an INVITE's fork into its dialog record, if it has changed.
+def store_setup_state(dialog: Dialog, fork: Any, pid: int) -> None:
+    """Store an unanswered INVITE and its branches in the dialog record, if they have changed.
 
-    The CDR fields of the latest gateway go with it, because the node that learns of the answer may
-    do so only from the ACK.
+    The CDR fields of the latest gateway are stored too, because another node may learn of the
+    answer only from the ACK, which does not identify the gateway.
     """
     request = fork.user
     if request is None or request.replay is not None:  # a replay has only some of the branches
         return
-    encoded = _encode(request, fork, process)
-    if encoded == read_extension(dialog.encoded_record, FIELD):
+    encoded = _encode_setup_state(request, fork, pid)
+    if encoded == read_extension(dialog.encoded_record, SETUP_STATE_FIELD):
         return
     if fork.relay.gateways_tried is not None and dialog.pending_extensions is None:
         latest = fork.branches[-1]
         dialog.pending_extensions = route_cdr_fields(fork.relay, latest.target)
         if latest.target is not fork.relay.gateways_tried[-1][0]:
-            dialog.stage_extension(b"number", NOTHING)  # until the answer says whose it is
-    dialog.set_extension(FIELD, encoded)
+            dialog.stage_extension(b"number", EMPTY_BYTES)  # until the answer says whose it is
+    dialog.set_extension(SETUP_STATE_FIELD, encoded)
     if dialog.commit_failed:  # the table is full, and an outdated state is worse than none
         dialog.pending_extensions = None
         remove_setup_state(dialog)
 
 
 def discard_setup_state(dialog: Dialog) -> None:
-    """Have the dialog's next commit remove the setup state, because the INVITE is finished.
+    """Remove the stored INVITE and branches with the next write of the dialog record.
 
-    The call to a transfer target keeps it until the ACK, because a transfer that is resumed before
-    then replays its INVITE.
+    They are not needed once the INVITE has its final response. The call to a transfer target keeps
+    them until the ACK, because a transfer that is resumed before then replays its INVITE.
     """
     if not get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
-        dialog.stage_extension(FIELD, NOTHING)
+        dialog.stage_extension(SETUP_STATE_FIELD, EMPTY_BYTES)
 
 
 def remove_setup_state(dialog: Dialog) -> None:
     """Remove the setup state of a dialog now, if it has one."""
-    dialog.set_extension(FIELD, NOTHING)
+    dialog.set_extension(SETUP_STATE_FIELD, EMPTY_BYTES)
 
 
-def claim_setup_state(dialog: Dialog, node: int, process: int) -> None:
+def claim_setup_state(dialog: Dialog, node: int, pid: int) -> None:
     """Make a worker the owner of a call in setup; the former owner then drops its fork."""
 
     def with_new_owner(record: bytes) -> dict[bytes, bytes]:
-        draft = bytearray(read_extension(record, FIELD))
+        draft = bytearray(read_extension(record, SETUP_STATE_FIELD))
         if len(draft) < CALL_HEADER_BYTES:
             return {}
         put_u16(draft, 2, node)
-        put_u32(draft, 4, process)
+        put_u32(draft, 4, pid)
         draft[11] = min(draft[11] + 1, 0xFF)
-        return {FIELD: bytes(draft)}
+        return {SETUP_STATE_FIELD: bytes(draft)}
 
     dialog.update_extensions(with_new_owner)
 
 
 def load_setup_state(record: bytes) -> SetupState | None:
     """Return the setup state in an encoded dialog record; None if it has none that is usable."""
-    encoded = read_extension(record, FIELD)
+    encoded = read_extension(record, SETUP_STATE_FIELD)
     try:
         return SetupState(encoded) if encoded else None
     except ValueError:
@@ -149,8 +149,11 @@ def find_stored_branch(dialog: Dialog, via_branch: bytes) -> StoredBranch | None
 
 
 def restore_relay_state(worker: WorkerContext, dialog: Dialog) -> Relay:
-    """Return the INVITE of a dialog that has a setup state, with the gateways that were tried."""
-    state = SetupState(dialog.extension(FIELD))
+    """Rebuild the `Relay` of an unanswered call from the INVITE stored in its dialog record.
+
+    The result also lists the gateways that were tried.
+    """
+    state = SetupState(dialog.extension(SETUP_STATE_FIELD))
     relay = Relay.__new__(Relay)
     relay.init_relay(worker, parse(state.invite), state.source, state.listener)
     # A gateway has several branches after a challenge or with several addresses.
@@ -160,67 +163,67 @@ def restore_relay_state(worker: WorkerContext, dialog: Dialog) -> Relay:
 
 
 def copy_route(target: Target, stored: Target) -> None:
-    """Give a target the Request-URI and route with which its branch was sent before."""
+    """Copy the Request-URI, received address and Path of a stored branch's target to `target`."""
     target.uri, target.received, target.path = stored.uri, stored.received, stored.path
 
 
 # -- encoding -------------------------------------------------------------------------------------
 
 
-def _encode(request: ServerRequest, fork: Any, process: int) -> bytes:
+def _encode_setup_state(request: ServerRequest, fork: Any, pid: int) -> bytes:
     """Return the encoded state of a fork; empty if it has no branch yet or is too large."""
-    p = _buffer
+    p = _encode_buffer
     put_u16(p, 2, request.worker.dialogs.store.rules.node)  # type: ignore[union-attr]
-    put_u32(p, 4, process)
+    put_u32(p, 4, pid)
     put_u16(p, 8, fork.server.listener)  # `LOCAL_LISTENER` for the INVITE of a transfer
     p[10], p[11] = fork.cancelled, 0
     at = _put_string(p, CALL_HEADER_BYTES, request.source.sockaddr)
     at = _put_string(p, at, request.datagram)
-    at = call_end = _put_string(p, at, fork.cancel_reason if fork.cancelled else NOTHING)
+    at = call_end = _put_string(p, at, fork.cancel_reason if fork.cancelled else EMPTY_BYTES)
     put_u16(p, 0, at)
     for branch in fork.branches:
         if at < MAX_SETUP_BYTES and (branch.failure_status or len(branch.via_branch) > 0):
             at = _put_branch(p, at, branch, _gateway_name(fork.relay, branch.target))
     if at >= MAX_SETUP_BYTES or at == call_end:
-        return NOTHING
+        return EMPTY_BYTES
     text = p[:at]
     return text if cython.compiled else bytes(text)  # type: ignore[return-value]
 
 
-def _put_branch(p: bytearray, start: int, branch: Branch, gateway: bytes) -> int:
+def _put_branch(buffer: bytearray, start: int, branch: Branch, gateway: bytes) -> int:
     """Write a branch's block at offset `start`, and return the offset after it."""
     target, destination = branch.target, branch.destination
-    put_u16(p, start + 2, branch.relay_number)
-    put_u16(p, start + 4, branch.failure_status)
-    put_u16(p, start + 6, branch.listener)
-    put_u16(p, start + 8, branch.breadth)
-    put_u32(p, start + 10, branch.outgoing_cseq)
-    put_u32(p, start + 14, target.methods)
-    put_u64(p, start + 18, branch.sent_ms)
-    put_u64(p, start + 26, branch.deadline_ms)
-    at = _put_string(p, start + BRANCH_HEADER_BYTES, branch.via_branch)
-    at = _put_string(p, at, NOTHING if destination is None else destination.sockaddr)
-    at = _put_string(p, at, target.uri)
-    at = _put_string(p, at, target.received)
-    at = _put_string(p, at, target.path)
-    at = _put_string(p, at, target.our_name)
-    at = _put_string(p, at, target.aor)
-    at = _put_string(p, at, gateway)
+    put_u16(buffer, start + 2, branch.relay_number)
+    put_u16(buffer, start + 4, branch.failure_status)
+    put_u16(buffer, start + 6, branch.listener)
+    put_u16(buffer, start + 8, branch.breadth)
+    put_u32(buffer, start + 10, branch.outgoing_cseq)
+    put_u32(buffer, start + 14, target.methods)
+    put_u64(buffer, start + 18, branch.sent_ms)
+    put_u64(buffer, start + 26, branch.deadline_ms)
+    at = _put_string(buffer, start + BRANCH_HEADER_BYTES, branch.via_branch)
+    at = _put_string(buffer, at, EMPTY_BYTES if destination is None else destination.sockaddr)
+    at = _put_string(buffer, at, target.uri)
+    at = _put_string(buffer, at, target.received)
+    at = _put_string(buffer, at, target.path)
+    at = _put_string(buffer, at, target.our_name)
+    at = _put_string(buffer, at, target.aor)
+    at = _put_string(buffer, at, gateway)
     # The status alone is enough to continue, so responses give way to further branches.
     has_room = at + len(branch.failure_response) < MAX_SETUP_BYTES // 2
-    at = _put_string(p, at, branch.failure_response if has_room else NOTHING)
-    put_u16(p, start, at - start)
+    at = _put_string(buffer, at, branch.failure_response if has_room else EMPTY_BYTES)
+    put_u16(buffer, start, at - start)
     return at
 
 
-def _put_string(p: bytearray, at: int, text: bytes) -> int:
+def _put_string(buffer: bytearray, offset: int, text: bytes) -> int:
     """Write a string and return the offset after it, or `MAX_SETUP_BYTES` if it does not fit."""
     size = len(text)
-    if at + 2 + size >= MAX_SETUP_BYTES:
+    if offset + 2 + size >= MAX_SETUP_BYTES:
         return MAX_SETUP_BYTES
-    put_u16(p, at, size)
-    put_bytes(p, at + 2, text, 0, size)
-    return at + 2 + size
+    put_u16(buffer, offset, size)
+    put_bytes(buffer, offset + 2, text, 0, size)
+    return offset + 2 + size
 
 
 def _gateway_name(relay: Relay, target: Target) -> bytes:
@@ -229,7 +232,7 @@ def _gateway_name(relay: Relay, target: Target) -> bytes:
         for tried in relay.gateways_tried:
             if tried[0] is target:
                 return tried[1]
-    return NOTHING
+    return EMPTY_BYTES
 
 
 # -- decoding -------------------------------------------------------------------------------------
@@ -247,20 +250,24 @@ def _split_blocks(encoded: bytes) -> list[bytes]:
     return blocks
 
 
-def _read_strings(block: bytes, at: int, count: int) -> list[bytes]:
-    """Return `count` strings from offset `at` of a block; raise ValueError if one is cut off."""
+def _read_strings(block: bytes, offset: int, count: int) -> list[bytes]:
+    """Return `count` strings from `offset` of a block; raise ValueError if one is cut off."""
     texts = []
     for _ in range(count):
-        if at + 2 > len(block) or at + 2 + get_u16(block, at) > len(block):
+        if offset + 2 > len(block) or offset + 2 + get_u16(block, offset) > len(block):
             raise ValueError("a string of the setup state is cut off")
-        texts.append(block[at + 2 : at + 2 + get_u16(block, at)])
-        at += 2 + get_u16(block, at)
+        texts.append(block[offset + 2 : offset + 2 + get_u16(block, offset)])
+        offset += 2 + get_u16(block, offset)
     return texts
 
 
-def _make_target(texts: list[bytes], methods: int) -> Target:
-    """Return a target with the stored Request-URI, received address, Path, our name and AoR."""
-    target = target_for(texts[0])
-    target.received, target.path, target.our_name, target.aor = texts[1:]
+def _make_target(strings: list[bytes], methods: int) -> Target:
+    """Build a `Target` from a stored branch's strings.
+
+    They are the Request-URI, the received address, the Path, this server's name for the target, and
+    the AoR.
+    """
+    target = target_for(strings[0])
+    target.received, target.path, target.our_name, target.aor = strings[1:]
     target.methods = methods
     return target

@@ -1,14 +1,14 @@
-"""Decides which worker owns each call in setup, and moves calls between owners (R22).
+"""Takeover of unanswered calls: decides which worker owns each, and changes the owner (R22).
 
-A call's setup state names its owner. A worker takes a call over when it starts, when its node
-becomes active for the call's sharing tag, or when it receives a message of the call and has no
-transaction for it. The former owner drops its fork silently when its node loses the virtual IP, or
-at the latest when a timer makes it read the record.
+The setup state in a call's dialog record names the owner. A worker takes a call over when it
+starts, when its node becomes active for the call's sharing tag, or when it receives a message of
+the call and has no transaction for it. The former owner drops its fork silently when its node loses
+the virtual IP, or at the latest when a timer makes it read the record.
 
-A node that may be cut off, or that shares the traffic with its peer in a split brain, draws no
-conclusion from a timeout. It drops the fork and replays it once, which retransmits the INVITE as a
-probe. Unless the callee then says that it still rings, the call waits for its next message or for
-the end of that condition.
+A branch timeout does not fail the call on a node that may be cut off, or that shares the traffic
+with its peer in a split brain. Such a node drops the fork and replays it once, which retransmits
+the INVITE as a probe. Unless the callee responds that it is still ringing, the call waits for its
+next message or for the end of the network partition.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from proxy.dialog.bridge import read_bridge, read_transfer_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     AT_CREATED,
-    AT_DUE,
     AT_FLAGS,
+    AT_NEXT_CHECK,
     AT_STATE,
     HAS_BRIDGE_STATE,
     SHARING_TAG,
@@ -55,21 +55,21 @@ from proxy.sip.scanner import hash_call_id
 from proxy.transaction.states import TransactionState
 
 SCAN_BATCH_ROWS: Final = 500
-EARLY: Final = int(DialogState.EARLY)
-MAX_OVERDUE_MS: Final = 32_000  # this long after its ring timeout, a caller has given up
+STATE_EARLY: Final = int(DialogState.EARLY)
+MAX_PAST_RING_TIMEOUT_MS: Final = 32_000  # this long after its ring timeout, a caller has given up
 MAX_TAKEOVERS: Final = 8  # of a call that makes no progress; its replay may be what crashes workers
 LONG_OUTAGE_S: Final = 2.0  # cut off for this long, a node may have missed the end of its own calls
-MAX_HEAL_WAIT_S: Final = 5.0  # then it waits this long for its peer before it resumes them
+MAX_PEER_RESYNC_WAIT_S: Final = 5.0  # then it waits this long for its peer before it resumes them
 PEER_STATE_DELAY_MS: Final = 1_000  # a call that began this recently is what has ended the outage
 RESCAN_AFTER_S: Final = 1.3  # the former owner's last records may arrive after the tag has moved
 
 
 class VirtualIpWatcher:
-    """Drops one worker's unanswered INVITEs when the virtual IP that they came to has moved.
+    """Drops a worker's unanswered INVITEs when their virtual IP fails over to another node.
 
-    Its running transfers are stopped too. `addresses` has the virtual IP of each sharing tag that
-    follows one. `on_change` is called after any change of a tag, to resume the calls for which this
-    node is now responsible.
+    The worker's running transfers for that address are stopped too. `addresses` maps sharing tags
+    to their virtual IPs. `on_change` is called after any change of a sharing tag, to resume the
+    calls for which this node is now responsible.
     """
 
     def __init__(
@@ -92,7 +92,10 @@ class VirtualIpWatcher:
         return {tag: cluster.tag_epoch(tag) for tag in active}
 
     def poll(self) -> None:
-        """Act on the changes of sharing tags since the last call."""
+        """Drop the INVITEs and transfers of each virtual IP that has moved since the last poll.
+
+        `on_change` is called if any sharing tag has changed its state.
+        """
         if self.cluster.tag_change_count() == self.change_count:
             return
         self.change_count = self.cluster.tag_change_count()
@@ -125,9 +128,17 @@ class VirtualIpWatcher:
                 self._stop_transfer(transfer)
 
     def _stop_transfer(self, transfer: Any) -> None:
-        """Forget a transfer so completely that this worker can resume it from its REFER."""
-        plan, layer = transfer.load_dialog_and_state()[1], self.worker.layer
-        if plan and plan.refer and (refer := layer.get_server_transaction(parse(plan.refer))):
+        """Stop a transfer and discard its transactions, so that this worker can restart it later.
+
+        The REFER's server transaction is discarded too, because the restart processes that REFER
+        again.
+        """
+        transfer_state, layer = transfer.load_dialog_and_state()[1], self.worker.layer
+        if (
+            transfer_state
+            and transfer_state.refer
+            and (refer := layer.get_server_transaction(parse(transfer_state.refer)))
+        ):
             layer.abandon_transaction(refer)
         if transfer.target_request is not None:
             drop_request(transfer.target_request)
@@ -164,7 +175,7 @@ def resume_stored_request(
     calls = worker.features.get(CallTracker)
     if calls is not None and message.method == "INVITE":
         dialog = calls.tracker.match_invite(message, message.branch)
-        if dialog is not None and dialog.state > EARLY:
+        if dialog is not None and dialog.state > STATE_EARLY:
             return  # finished through a worker that did not remove the stored request
         if dialog is not None and get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
             return  # this server's own INVITE to a transfer target, which the transfer resumes
@@ -178,20 +189,20 @@ def resume_stored_request(
 
 
 class CallTakeover:
-    """One worker's part in continuing the tracked calls in setup of other workers and nodes.
+    """Lets this worker take over unanswered calls from crashed workers and other cluster nodes.
 
     `process` is the worker's PID. `handles_call` tells from a Call-ID hash whether this is the
     worker that receives the call's messages (R3).
     """
 
     def __init__(
-        self, core: ProxyCore, process: int, handles_call: Callable[[int], bool] = lambda _: True
+        self, core: ProxyCore, pid: int, handles_call: Callable[[int], bool] = lambda _: True
     ) -> None:
         self.core = core
         self.worker = core.worker
         self.calls = core.worker.features[CallTracker]
         self.store = self.calls.tracker.store
-        self.owner = (self.store.rules.node, process)
+        self.owner = (self.store.rules.node, pid)
         self.handles_call = handles_call
         self.watcher: VirtualIpWatcher | None = None
         self.replays: dict[bytes, CallReplay] = {}  # those in progress, by dialog key
@@ -201,14 +212,18 @@ class CallTakeover:
         self.peer_state = PEERS_IN_SYNC
         self.rescan_at = inf
         self.cut_off_since = inf
-        self.own_calls_wait_until = 0.0
+        self.peer_resync_deadline = 0.0
         self.outage_ended_ms = 0
-        self.calls.takeover, self.calls.process = self, process
+        self.calls.takeover, self.calls.process = self, pid
 
     # -- losing calls -----------------------------------------------------------------------------
 
     def is_taken_over(self, fork: Fork) -> bool:
-        """Return True if an unfinished fork must have no further effect on its call."""
+        """Return True if this worker must drop a pending fork without changing the call's state.
+
+        That is so if another worker or node owns or has finished the call, or if responses may be
+        getting lost in a network partition.
+        """
         dialog, rules = fork.relay.dialog, self.store.rules
         if fork.is_in_dialog or dialog is None or rules.anycast:
             return False  # anycast nodes share a call by who receives its responses
@@ -224,7 +239,7 @@ class CallTakeover:
         if not is_dropped and self._may_miss_responses() and self._resumable_state(dialog):
             is_ringing = fork.server.datagram.startswith(b"SIP/2.0 18")
             is_dropped = not (is_ringing and dialog.key in self.probed_keys)
-        if not is_dropped and self._is_healing() and self._resumable_state(dialog):
+        if not is_dropped and self._is_awaiting_peer_resync() and self._resumable_state(dialog):
             is_dropped = get_u64(dialog.encoded_record, AT_CREATED) < self.outage_ended_ms
         if is_dropped and (state.owner == self.owner or state.owner[0] != rules.node):
             self.dropped_keys.add(dialog.key)
@@ -245,7 +260,7 @@ class CallTakeover:
             self._resume_calls(self._keys_of_unanswered_calls())
         if self.probed_keys and not self._may_miss_responses():
             self.probed_keys.clear()
-        if now >= self.own_calls_wait_until and (keys := self.dropped_keys - self.probed_keys):
+        if now >= self.peer_resync_deadline and (keys := self.dropped_keys - self.probed_keys):
             self.dropped_keys -= keys
             self.probed_keys |= keys
             self._resume_calls(keys)
@@ -260,12 +275,12 @@ class CallTakeover:
             self.cut_off_since = min(self.cut_off_since, now)
         elif self.cut_off_since < inf:
             if now - self.cut_off_since >= LONG_OUTAGE_S:
-                self.own_calls_wait_until = now + MAX_HEAL_WAIT_S
+                self.peer_resync_deadline = now + MAX_PEER_RESYNC_WAIT_S
                 self.outage_ended_ms = self.worker.wall_ms - PEER_STATE_DELAY_MS
             self.cut_off_since = inf
         if self.peer_state == PEERS_IN_SYNC and before != PEERS_IN_SYNC:
             self._apply_peer_observations()
-            self.own_calls_wait_until, self.rescan_at = 0.0, now
+            self.peer_resync_deadline, self.rescan_at = 0.0, now
 
     def _apply_peer_observations(self) -> None:
         """Apply the stored ACKs and failures of this worker's calls, before any timeout can fire.
@@ -281,18 +296,24 @@ class CallTakeover:
                 apply_observation(self.store, seen)
 
     def resume_orphaned_calls(self) -> None:
-        """Take over the calls in setup that this node is responsible for and no worker has."""
+        """Take over the unanswered calls that this node is responsible for and that no worker
+        handles.
+        """
         if self.store.rules.replicated:
             self.rescan_at = self.worker.now + RESCAN_AFTER_S
         self._resume_calls(self._keys_of_unanswered_calls())
 
-    def _is_healing(self) -> bool:
-        """Return True just after an outage, while the peer may still report the end of calls."""
-        return self.worker.now < self.own_calls_wait_until
+    def _is_awaiting_peer_resync(self) -> bool:
+        """Return True while this node waits for its peer to catch up after a long network
+        partition.
+
+        During that time the peer may still report that calls have ended.
+        """
+        return self.worker.now < self.peer_resync_deadline
 
     def _keys_of_unanswered_calls(self) -> list[bytes]:
         batches = iter_batches(self.store.table.scan, SCAN_BATCH_ROWS)
-        return [key for rows in batches for key, record in rows if record[AT_STATE] <= EARLY]
+        return [key for rows in batches for key, record in rows if record[AT_STATE] <= STATE_EARLY]
 
     def _resume_calls(self, keys: Iterable[bytes]) -> None:
         for key in keys:
@@ -301,7 +322,7 @@ class CallTakeover:
                 state = self._resumable_state(dialog)
                 if dialog is None or state is None or not self._is_responsible(dialog, state):
                     continue
-                if state.owner == self.owner and self._is_healing():
+                if state.owner == self.owner and self._is_awaiting_peer_resync():
                     self.dropped_keys.add(key)
                     self.probed_keys.discard(key)
                 else:
@@ -350,32 +371,40 @@ class CallTakeover:
         return True
 
     def _may_be_alive(self, owner: tuple[int, int]) -> bool:
-        """Return False for an earlier worker of this node, and for a node that is unreachable."""
+        """Return True if the worker `owner`, a pair of node ID and PID, may still be running.
+
+        The result is False for a former worker of this node, and for a node that is unreachable.
+        """
         if owner[0] == self.owner[0]:
             return owner == self.owner
         return self.store.peer_state() in (PEERS_IN_SYNC, PEERS_LATE)
 
     def _resume_transfer(self, target_call: Dialog) -> bool:
-        """Resume the transfer that has placed a call; False if it is running or needs no replay.
+        """Restart the interrupted transfer that placed `target_call`, the call to its transfer
+        target.
 
-        The transfer may start later, and then makes the target repeat its response.
+        Return False if that transfer is still running or does not need to resend its INVITE. The
+        restart may happen later; the resent INVITE then makes the target retransmit its response.
         """
         bridges, bridge = self.calls.bridges, read_bridge(target_call.encoded_record)
         key = b"" if bridge is None else bridge.transfer_call_key
         dialog = self.calls.tracker.get_dialog(key) if key else None
         if dialog is None or not dialog.is_live:
             return False
-        plan = read_transfer_state(dialog.encoded_record)
-        if plan is None or plan.target_call_key != target_call.key:
+        transfer_state = read_transfer_state(dialog.encoded_record)
+        if transfer_state is None or transfer_state.target_call_key != target_call.key:
             return False
-        if dialog.key in bridges.transfers or not bridges.needs_invite_to_target(plan):
+        if dialog.key in bridges.transfers or not bridges.needs_invite_to_target(transfer_state):
             return False
         if self.handles_call(hash_call_id(dialog.call_id)):
             bridges.sender.run_due_actions(dialog.key, has_message=True)
         return True
 
     def attach_replay(self, request: ServerRequest, dialog: Dialog) -> None:
-        """Make a new request replay its dialog's setup state, if it is the stored INVITE."""
+        """Attach a `CallReplay` to `request` if it is the INVITE stored in the dialog record.
+
+        The policy's `relay()` calls then restore the stored branches instead of creating new ones.
+        """
         state = self._usable_state(dialog) if request.replay is None else None
         if state is None:
             return
@@ -393,7 +422,10 @@ class CallTakeover:
             claim_setup_state(dialog, *self.owner)
 
     def _resume(self, dialog: Dialog, state: SetupState) -> None:
-        """Start the replay of a call, unless this worker owns the call and has its fork."""
+        """Take over an unanswered call by running the policy again for its stored INVITE.
+
+        Nothing happens if this worker already owns the call and has its fork.
+        """
         invite = parse(state.invite)
         server = self.worker.layer.get_server_transaction(invite)
         if server is not None:
@@ -408,26 +440,30 @@ class CallTakeover:
             request.run(self.core.policy)
 
     def _usable_state(self, dialog: Dialog) -> SetupState | None:
-        """Return the setup state of an unanswered call whose caller may still wait, or None."""
+        """Return the stored INVITE and branches of an unanswered call.
+
+        The result is None if there are none, or if they are too old or otherwise unfit for a
+        takeover.
+        """
         record, worker = dialog.encoded_record, self.worker
         state = load_setup_state(record) if record[AT_STATE] < DialogState.CONFIRMED else None
         if state is None or not state.branches:
             return None
-        if record[AT_STATE] > EARLY:  # a transfer may have missed the 2xx
+        if record[AT_STATE] > STATE_EARLY:  # a transfer may have missed the 2xx
             return state if state.listener == LOCAL_LISTENER else None
-        if get_u32(record, AT_DUE) <= worker.wall:
+        if get_u32(record, AT_NEXT_CHECK) <= worker.wall:
             return None
-        is_overdue = 0 < state.branches[-1].deadline_ms < worker.wall_ms - MAX_OVERDUE_MS
+        is_overdue = 0 < state.branches[-1].deadline_ms < worker.wall_ms - MAX_PAST_RING_TIMEOUT_MS
         if is_overdue or state.takeovers >= MAX_TAKEOVERS:
             return None
         listener_count = len(worker.identity.listeners)
         return state if all(each.listener < listener_count for each in state.branches) else None
 
     def _resumable_state(self, dialog: Dialog | None) -> SetupState | None:
-        """Return the setup state of a call that this worker is able to continue, or None.
+        """Return the stored INVITE and branches of a call that this worker can take over, or None.
 
-        The caller must have sent the INVITE to an address that this node has too. A transfer
-        resumes its own INVITE.
+        This node must listen on the address to which the caller sent the INVITE. A call to a
+        transfer target gives None, because the transfer resends that INVITE itself.
         """
         state = None if dialog is None else self._usable_state(dialog)
         listeners = self.worker.identity.listeners
@@ -439,7 +475,11 @@ class CallTakeover:
         return state if self.handles_call(hash_call_id(dialog.call_id)) else None
 
     def _is_responsible(self, dialog: Dialog, state: SetupState) -> bool:
-        """Return True if this node is active for a call's tag, or else is the one that had it."""
+        """Return True if this node is responsible for an unanswered call.
+
+        That is the node that is active for the call's sharing tag or, for a call without one, the
+        node that last owned the call.
+        """
         cluster, node = self.store.cluster, state.owner[0]
         if cluster is None:
             return node == self.owner[0]

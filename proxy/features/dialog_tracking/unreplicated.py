@@ -43,7 +43,7 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
             call = tracker.get_dialog(place)
             if call is not None and call.did == did and call.is_live:
                 seen = _callee_leg_from_request(relay, callee, caller == message.from_tag)
-                call.edit_record(partial(_add_callee_leg, seen=seen))
+                call.edit_record(partial(_add_callee_leg, new_leg=seen))
                 _restore_cseq_shift(call, callee, read_cseq_shift(relay.tokens))
                 return tracker.match_dialog(message, did)
     return _placeholder_for_relay(tracker, relay) if tracker.store.rules.replicated else None
@@ -91,10 +91,10 @@ def _callee_leg_from_request(relay: Relay, tag: bytes, by_caller: bool) -> Leg:
     return leg
 
 
-def _add_callee_leg(record: DialogRecord, seen: Leg) -> bool:
+def _add_callee_leg(record: DialogRecord, new_leg: Leg) -> bool:
     """Add an early callee leg to a dialog record; return False if present or at the limit."""
-    if len(record.callees) >= MAX_DIALOG_LEGS or record.find_callee(seen.tag) is not None:
+    if len(record.callees) >= MAX_DIALOG_LEGS or record.find_callee(new_leg.tag) is not None:
         return False
-    seen.caller_cseq, seen.socket = record.invite_cseq, record.caller.socket
-    record.callees.append(seen)
+    new_leg.caller_cseq, new_leg.socket = record.invite_cseq, record.caller.socket
+    record.callees.append(new_leg)
     return True

@@ -65,7 +65,7 @@ class GatewayAddresses:
                     found = (address,)
                 gateways.sources.set_addresses(gateway, found)
 
-    def _on_resolved(self, gateways: Gateways, gateway: Gateway, located: NextHopResult) -> None:
+    def _on_resolved(self, gateways: Gateways, gateway: Gateway, dns_result: NextHopResult) -> None:
         """Store a gateway's resolved addresses; keep the old ones if DNS did not respond."""
-        if located.failure_reason not in TEMPORARY_DNS_FAILURES:
-            gateways.sources.set_addresses(gateway, located.targets)
+        if dns_result.failure_reason not in TEMPORARY_DNS_FAILURES:
+            gateways.sources.set_addresses(gateway, dns_result.targets)

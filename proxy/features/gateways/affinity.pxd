@@ -1,9 +1,9 @@
 from proxy.gateways.gateway cimport Gateway, GatewaySet
 
-cdef int LISTED, WEIGHT
+cdef int ORDER_AS_LISTED, ORDER_BY_WEIGHT
 
-cpdef bint is_user_affine(GatewaySet members, str method) except -1
+cpdef bint has_user_affinity(GatewaySet members, str method) except -1
 
-cdef class Challengers:
-    cdef readonly dict _names
+cdef class ChallengingGateways:
+    cdef readonly dict _gateway_by_call_id_hash
     cpdef Gateway pop(self, bytes call_id, GatewaySet members)

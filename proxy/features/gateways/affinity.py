@@ -6,7 +6,7 @@ from typing import Final
 
 from proxy.core.privacy import is_anonymous_uri
 from proxy.errors import BadMessage
-from proxy.gateways.choice import LISTED, WEIGHT
+from proxy.gateways.choice import ORDER_AS_LISTED, ORDER_BY_WEIGHT
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.sip.header_ids import CONTACT
 from proxy.sip.headers import parse_name_addr, split_commas
@@ -16,16 +16,18 @@ from proxy.sip.uri import parse_uri, unescape_user
 MAX_CHALLENGES: Final = 10_000  # challenges that a worker remembers
 
 
-def is_user_affine(members: GatewaySet, method: str) -> bool:
+def has_user_affinity(members: GatewaySet, method: str) -> bool:
     """Return True if a gateway set sends all of a user's requests with this method to one gateway.
 
     A set with `keep_uri` consists of registrars, which expect a user's calls where that user has
     registered. A set with the order `listed` needs no such affinity, and one with `free_slots` is
     balanced by load instead.
     """
-    if members.order == LISTED or not members.members:
+    if members.order == ORDER_AS_LISTED or not members.members:
         return False
-    return method == "REGISTER" or (members.order == WEIGHT and members.members[0].keeps_uri)
+    return method == "REGISTER" or (
+        members.order == ORDER_BY_WEIGHT and members.members[0].keeps_uri
+    )
 
 
 def sending_user(request: Message) -> bytes:
@@ -48,7 +50,7 @@ def sending_user(request: Message) -> bytes:
     return unescape_user(uri.user)
 
 
-class Challengers:
+class ChallengingGateways:
     """A table of which gateway last sent a digest challenge for each Call-ID.
 
     Only the gateway that issued a nonce accepts it, so the caller's authenticated retry must go
@@ -56,13 +58,13 @@ class Challengers:
     """
 
     def __init__(self) -> None:
-        self._names: dict[int, str] = {}  # by hash, because a Call-ID can be long
+        self._gateway_by_call_id_hash: dict[int, str] = {}  # by hash, because a Call-ID can be long
 
     def remember(self, call_id: bytes, gateway: Gateway) -> None:
         """Record that a gateway has challenged a request; a full table is cleared first."""
-        if len(self._names) >= MAX_CHALLENGES:
-            self._names.clear()
-        self._names[hash(call_id)] = gateway.name
+        if len(self._gateway_by_call_id_hash) >= MAX_CHALLENGES:
+            self._gateway_by_call_id_hash.clear()
+        self._gateway_by_call_id_hash[hash(call_id)] = gateway.name
 
     def pop(self, call_id: bytes, members: GatewaySet) -> Gateway | None:
         """Return the gateway of the set `members` that challenged this Call-ID, and remove the
@@ -70,11 +72,11 @@ class Challengers:
 
         The result is None if none of them did.
         """
-        if not self._names:
+        if not self._gateway_by_call_id_hash:
             return None
-        name = self._names.get(hash(call_id))
+        name = self._gateway_by_call_id_hash.get(hash(call_id))
         for gateway in members.members if name else ():
             if gateway.name == name:
-                del self._names[hash(call_id)]
+                del self._gateway_by_call_id_hash[hash(call_id)]
                 return gateway
         return None

@@ -64,7 +64,7 @@ def is_channel_free(
 def is_quota_exhausted(
     worker: WorkerContext, table: GatewayTable, members: GatewaySet, resource: str
 ) -> bool:
-    """Return True if a gateway has room for a call, but this node has used up its quota.
+    """Return True if a gateway is below its call limit, but this node has used up its share.
 
     In a cluster, a gateway's concurrent call limit is divided into quotas for the nodes.
     """

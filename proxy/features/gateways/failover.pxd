@@ -6,7 +6,7 @@ from proxy.core.pending cimport Pending
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.relay cimport Relay
 from proxy.core.request cimport Outcome
-from proxy.features.gateways.affinity cimport is_user_affine
+from proxy.features.gateways.affinity cimport has_user_affinity
 from proxy.features.gateways.channels cimport acquire_channel, release_channel
 from proxy.features.gateways.gateway_sets cimport FailoverTimeouts
 from proxy.features.gateways.gateway_sets cimport Gateways as InstalledGateways
@@ -20,7 +20,7 @@ from proxy.shm.gateway_table cimport GatewayTable
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri
 
-cdef int UNAVAILABLE
+cdef int STATUS_UNAVAILABLE
 
 @cython.final
 cdef class GatewayResult:
@@ -68,14 +68,14 @@ cdef class GatewayFailover:
                    branch=Branch, is_rejected=bint, may_fail_over=bint)
     cdef Pending on_awaited(self)
     @cython.locals(accepting=Gateway, index=Py_ssize_t)
-    cdef _on_accepted(self, Fork fork, Gateway current)
+    cdef _on_accepted(self, Fork fork, Gateway current_gateway)
 
 @cython.locals(failover=GatewayFailover)
 cpdef object relay_to(
-    ProxyRequest request, object where, object key, long long at_most, object try_next,
+    ProxyRequest request, object gateway_set, object key, long long at_most, object try_next,
     object timeout, object silence, str resource=*)
 cdef object _default_key(ProxyRequest request, GatewaySet members)
 @cython.locals(request_uri=bytes, uri=Uri, number=bytes, is_rewritten=bint)
 cdef Target _target_at_gateway(ProxyRequest request, Gateway gateway)
 @cython.locals(found=Branch, branch=Branch)
-cdef Branch _deciding_branch(Fork context, Target target)
+cdef Branch _deciding_branch(Fork fork, Target target)

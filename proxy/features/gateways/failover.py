@@ -19,7 +19,7 @@ from proxy.core.policy_usage import MAX_UNAWAITED, UNAWAITED_CALLS
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.request import Outcome
 from proxy.dialog.rejection_sources import NO_GATEWAY
-from proxy.features.gateways.affinity import is_user_affine, sending_user
+from proxy.features.gateways.affinity import has_user_affinity, sending_user
 from proxy.features.gateways.channels import (
     acquire_channel,
     is_channel_free,
@@ -52,8 +52,8 @@ __all__ = [
 ]
 
 TRY_NEXT = frozenset({408, 500, 502, 503, 504})
-UNAVAILABLE = 503
-NOT_FOUND = 404
+STATUS_UNAVAILABLE = 503
+STATUS_NOT_FOUND = 404
 NO_DIALOG = 481
 # Time to wait for unused channel quota from other nodes. Shorter than the delay before 100 Trying,
 # so the caller still retransmits its INVITE if this worker crashes meanwhile.
@@ -63,15 +63,15 @@ QUOTA_WAIT_S = 0.1
 class RingingTimer(TimerOwner):
     """Timer that fails over when a gateway does not ring in time and another one is available."""
 
-    def __init__(self, context: Fork, seconds: float, has_alternative: Callable[[], bool]) -> None:
-        self.context = context
-        self.target = context.branches[-1].target
+    def __init__(self, fork: Fork, seconds: float, has_alternative: Callable[[], bool]) -> None:
+        self.context = fork
+        self.target = fork.branches[-1].target
         self.seconds = seconds
         self.has_alternative: Callable[[], bool] | None = has_alternative
         self.expired = False
-        sent_ms = context.branches[-1].sent_ms  # in the past if the call was taken over
-        waited_s = max(context.worker.wall_ms - sent_ms, 0) // 1_000 if sent_ms else 0
-        self._start_timer(context.worker.now, waited_s)
+        sent_ms = fork.branches[-1].sent_ms  # in the past if the call was taken over
+        waited_s = max(fork.worker.wall_ms - sent_ms, 0) // 1_000 if sent_ms else 0
+        self._start_timer(fork.worker.now, waited_s)
 
     def _start_timer(self, now: float, waited_s: int = 0) -> None:
         """Start the ringing timeout for the gateway's current address."""
@@ -81,7 +81,7 @@ class RingingTimer(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Fail over unless the branch is ringing or final, or no other gateway is available."""
         branch = _branches_to(self.context, self.target)[-1]
-        is_waiting = not (branch.state == FINAL or branch.is_expired or branch.rang_at)
+        is_waiting = not (branch.state == FINAL or branch.is_expired or branch.ringing_since)
         if branch is self.branch and is_waiting and self.has_alternative and self.has_alternative():
             self.expired = True
             self.context.on_response_timeout(branch, now)  # resumes the policy if no branch is left
@@ -96,7 +96,7 @@ class GatewayResult:
     """The result of routing a request to a gateway set with `relay_to`."""
 
     def __init__(self) -> None:
-        self.status = UNAVAILABLE  # the final status, as in the result of `relay()`
+        self.status = STATUS_UNAVAILABLE  # the final status, as in the result of `relay()`
         self.response: Message | None = None  # the best failure response
         self.gateway: Gateway | None = None  # the gateway that accepted the request
         self.tried: list[Gateway] = []
@@ -107,7 +107,7 @@ class GatewayResult:
 
 def relay_to(
     request: ProxyRequest,
-    where: str | Routes,
+    gateway_set: str | Routes,
     key: str | bytes | None,
     at_most: int,
     try_next: Collection[int],
@@ -118,14 +118,15 @@ def relay_to(
     """Return an awaitable that forwards a request to a gateway set, and gives a `GatewayResult`."""
     failover = GatewayFailover.__new__(GatewayFailover)
     failover.init_failover(request, at_most, try_next, timeout, resource)
-    failover.where, failover.key, failover.silence = where, key, silence
+    failover.where, failover.key, failover.silence = gateway_set, key, silence
     return failover
 
 
 class GatewayFailover:
-    """The progress of one `relay_to` through its gateway set; it starts when it is awaited.
+    """The state of one `relay_to` call, which tries the gateways of a set in turn.
 
-    Each step returns what to wait for before the next, or None when `result` is complete.
+    It starts when the policy awaits it. Each step returns the operation to wait for before the next
+    step, or None when `result` is complete.
     """
 
     where: str | Routes
@@ -221,7 +222,9 @@ class GatewayFailover:
                 record_trial_call(self.gateways.table, gateway.row, request.worker.wall_ms)
                 return self._start_attempt(gateway)
         if not tried:
-            request.fallback_status = UNAVAILABLE if self.members.members else NOT_FOUND
+            request.fallback_status = (
+                STATUS_UNAVAILABLE if self.members.members else STATUS_NOT_FOUND
+            )
             request.refuser = NO_GATEWAY
         return None
 
@@ -232,7 +235,9 @@ class GatewayFailover:
         """
         wall_ms, table = self.request.worker.wall_ms, self.gateways.table
         if not self.selector.tried:
-            gateway = self.gateways.challengers.pop(self.request.message.call_id, self.members)
+            gateway = self.gateways.challenging_gateways.pop(
+                self.request.message.call_id, self.members
+            )
             if (
                 gateway is not None
                 and not table.is_disabled(gateway.row)
@@ -258,10 +263,11 @@ class GatewayFailover:
         return True
 
     def _replay_next_gateway(self) -> Pending | None:
-        """Repeat the choice that was made before the call was taken over.
+        """Select the same gateway as the previous worker did, for a call that was taken over.
 
-        The call has that gateway's channel already. If it went elsewhere from here, this set is
-        finished; if it never went to this set, the set is tried after those branches.
+        The call already holds a channel on that gateway. If the next stored branch is not for a
+        gateway of this set, the set is finished, provided that it was tried. If the stored branch
+        is for no gateway at all, it is restored first and the set is tried afterwards.
         """
         request = self.request
         assert request.replay is not None
@@ -273,7 +279,7 @@ class GatewayFailover:
         if self.result.tried:
             return None
         if stored.gateway:  # no gateway of this set was free
-            request.fallback_status, request.refuser = UNAVAILABLE, NO_GATEWAY
+            request.fallback_status, request.refuser = STATUS_UNAVAILABLE, NO_GATEWAY
             return None
         self.gateway = None
         self.outcome = request.relay([stored.target], None, None)
@@ -355,7 +361,7 @@ class GatewayFailover:
         may_fail_over = (
             self.request.replay is not None
             or (self.ringing is not None and self.ringing.expired)
-            or (not branch.rang_at and branch.status in self.try_next)
+            or (not branch.ringing_since and branch.status in self.try_next)
         )
         return self.try_next_gateway() if may_fail_over else None
 
@@ -365,13 +371,13 @@ class GatewayFailover:
             self.login = TrunkAuthentication(self.gateways, self.request.relaying, gateway, target)
         return self.login.prepare_retry(branch)
 
-    def _on_accepted(self, fork: Fork, current: Gateway) -> None:
-        """Record which gateway responded with 2xx; it may be one that was given up earlier."""
-        accepting = current
+    def _on_accepted(self, fork: Fork, current_gateway: Gateway) -> None:
+        """Record which gateway responded with 2xx; it may be an earlier one that had timed out."""
+        accepting = current_gateway
         for index in range(len(self.targets) - 1):
             if 200 <= _deciding_branch(fork, self.targets[index]).status < 300:
                 accepting = self.result.tried[index]
-                release_channel(self.request, current, self.resource)
+                release_channel(self.request, current_gateway, self.resource)
                 self._acquire_channel(accepting, False)
                 break
         self.result.gateway = accepting
@@ -388,7 +394,7 @@ def _default_key(request: ProxyRequest, members: GatewaySet) -> bytes | None:
     It applies if the policy gives no key. The result is None if the set's normal order is to be
     used.
     """
-    if not is_user_affine(members, request.method):
+    if not has_user_affinity(members, request.method):
         return None
     if request.method != "REGISTER" and sending_gateway(request) is not None:
         return None  # a trunk may send all its calls with one From
@@ -396,12 +402,12 @@ def _default_key(request: ProxyRequest, members: GatewaySet) -> bytes | None:
 
 
 async def _relay_in_dialog(
-    request: ProxyRequest, timeout: float | None, silence: float | None
+    request: ProxyRequest, timeout: float | None, response_timeout: float | None
 ) -> GatewayResult:
     """Forward an in-dialog request along its route set, ignoring the gateway set."""
     result = GatewayResult()
     if request.came_by_our_route:
-        outcome = await request.relay(None, timeout, silence)
+        outcome = await request.relay(None, timeout, response_timeout)
         result.status, result.response = outcome.status, outcome.response
     else:
         result.status = request.fallback_status = NO_DIALOG
@@ -421,19 +427,19 @@ def _target_at_gateway(request: ProxyRequest, gateway: Gateway) -> Target:
     )
 
 
-def _branches_to(context: Fork, target: Target) -> list[Branch]:
+def _branches_to(fork: Fork, target: Target) -> list[Branch]:
     """Return the branches to a gateway, one per address tried, oldest first."""
-    return [each for each in context.branches if each.target is target]
+    return [each for each in fork.branches if each.target is target]
 
 
-def _deciding_branch(context: Fork, target: Target) -> Branch:
+def _deciding_branch(fork: Fork, target: Target) -> Branch:
     """Return the branch whose status counts as a gateway's result.
 
     A gateway has one branch per address tried. One with a 2xx is preferred, otherwise the last one
     counts.
     """
-    found = context.branches[-1]
-    for branch in context.branches:
+    found = fork.branches[-1]
+    for branch in fork.branches:
         if branch.target is target:
             found = branch
             if 200 <= branch.status < 300:

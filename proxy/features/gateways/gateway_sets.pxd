@@ -3,14 +3,14 @@ cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.core.hooks cimport Feature
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.features.gateways.affinity cimport Challengers
+from proxy.features.gateways.affinity cimport ChallengingGateways
 from proxy.gateways.choice cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway, GatewaySet
 from proxy.gateways.sources cimport GatewaySources
 from proxy.shm.gateway_table cimport GatewayTable
 from proxy.sip.address cimport Address
 
-cdef int FREE
+cdef int ORDER_BY_FREE_CAPACITY
 
 @cython.final
 cdef class FailoverTimeouts:
@@ -21,7 +21,7 @@ cdef class Gateways(Feature):
     cdef public dict sets, timeouts, loads
     cdef public GatewayTable table
     cdef public object uniform, router, host_names
-    cdef public Challengers challengers
+    cdef public ChallengingGateways challenging_gateways
     cdef public GatewaySources sources
     cdef dict _by_name, _resource_sets
     @cython.locals(found=GatewaySet)

@@ -10,11 +10,11 @@ from proxy.core.context import WorkerContext
 from proxy.core.hooks import Feature
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import Features
-from proxy.features.gateways.affinity import Challengers
+from proxy.features.gateways.affinity import ChallengingGateways
 from proxy.features.gateways.channels import active_call_count
 from proxy.features.gateways.trunk_auth import retry_with_trunk_auth
 from proxy.features.toll_fraud.protected import ProtectedAddresses, canonical_uri_host
-from proxy.gateways.choice import FREE, GatewaySelector
+from proxy.gateways.choice import ORDER_BY_FREE_CAPACITY, GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.gateways.routes import DynamicRouter, Routes
 from proxy.gateways.sources import GatewaySources
@@ -40,9 +40,12 @@ class FailoverTimeouts:
     """The timeouts after which a gateway set fails over to the next gateway."""
 
     def __init__(
-        self, silence: float = 4.0, ringing_within: float = 0.0, next_after_183: bool = False
+        self,
+        response_timeout: float = 4.0,
+        ringing_within: float = 0.0,
+        next_after_183: bool = False,
     ) -> None:
-        self.silence = silence  # seconds until the first response
+        self.silence = response_timeout  # seconds until the first response
         self.ringing_within = ringing_within  # seconds until ringing; 0: no limit
         self.next_after_183 = next_after_183  # a 183 does not count as ringing
 
@@ -64,7 +67,7 @@ class Gateways(Feature):
         self.timeouts: dict[str, FailoverTimeouts] = {}  # by configured set name
         self._by_name = {each.name: each for group in sets.values() for each in group.members}
         self.sources = GatewaySources(each for group in sets.values() for each in group.members)
-        self.challengers = Challengers()
+        self.challenging_gateways = ChallengingGateways()
         uris = {each.uri for group in sets.values() for each in group.members}
         # as configured, before any DNS lookup
         self.host_names = frozenset(map(canonical_uri_host, uris))
@@ -98,7 +101,11 @@ class Gateways(Feature):
                 self.timeouts[PREFIX_ROUTING_KEY] = timeouts
 
     def get_gateway_set(self, name: str) -> GatewaySet:
-        """Return the gateway set with this name; a group missing from its table is an empty set."""
+        """Return the gateway set with this name.
+
+        A name such as `set:1` refers to a group in a database table; if the table has no such
+        group, the set is empty.
+        """
         found = self.sets.get(name)
         if found is not None:
             return found
@@ -108,7 +115,10 @@ class Gateways(Feature):
         raise ValueError(f"there is no [gateways.{name}]")
 
     def get_timeouts(self, name: str) -> FailoverTimeouts:
-        """Return the failover timeouts of a set, or of the table that a group `set:1` is from."""
+        """Return the failover timeouts of a gateway set.
+
+        A group in a database table, named like `set:1`, has the timeouts configured for `set`.
+        """
         found = self.timeouts.get(name)
         if found is None:
             found = self.timeouts.get(name.partition(":")[0])
@@ -136,7 +146,11 @@ class Gateways(Feature):
         self, members: GatewaySet, worker: WorkerContext, key: str | bytes | None, resource: str
     ) -> GatewaySelector:
         """Return the iterator that selects gateways from a set for one request."""
-        calls = partial(self.estimated_calls, worker, resource) if members.order == FREE else None
+        calls = (
+            partial(self.estimated_calls, worker, resource)
+            if members.order == ORDER_BY_FREE_CAPACITY
+            else None
+        )
         key = key.encode() if isinstance(key, str) else key
         return GatewaySelector(members, self.table, self.uniform, calls, worker.wall_ms, key)
 

@@ -8,7 +8,12 @@ from proxy.constants import ALLOW
 from proxy.core.client_request import ClientRequest
 from proxy.core.context import WorkerContext
 from proxy.features.gateways.gateway_sets import Gateways
-from proxy.features.gateways.results import NO_ADDRESS, NO_ANSWER, UNAVAILABLE, log_gateway_state
+from proxy.features.gateways.results import (
+    NO_ANSWER,
+    REASON_NO_ADDRESS,
+    STATUS_UNAVAILABLE,
+    log_gateway_state,
+)
 from proxy.gateways import health
 from proxy.gateways.gateway import Gateway
 from proxy.shm.cluster_page import PEERS_CUT_OFF
@@ -79,7 +84,7 @@ class GatewayProbe(TimerOwner):
             return
         if self.done or address_index != request.address_index:
             return
-        is_alive = status not in (0, UNAVAILABLE)
+        is_alive = status not in (0, STATUS_UNAVAILABLE)
         # as a call would (RFC 3263 §4.3)
         if not is_alive and address_index + 1 < len(request.addresses):
             self.send_options_ping(gateway, request.addresses, address_index + 1)
@@ -94,7 +99,7 @@ class GatewayProbe(TimerOwner):
                 gateways.table, gateway.row, now_ms, wall_ms, True
             )
         else:
-            reason = NO_ANSWER if request.client is not None or not status else NO_ADDRESS
+            reason = NO_ANSWER if request.client is not None or not status else REASON_NO_ADDRESS
             turned = health.record_gateway_failure(
                 gateways.table, gateway.row, reason, wall_ms, True
             )
@@ -102,7 +107,9 @@ class GatewayProbe(TimerOwner):
             log_gateway_state(self.worker, gateway)
 
 
-def build_options_ping(uri: bytes, call_id: bytes, method: str, via: bytes, here: bytes) -> bytes:
+def build_options_ping(
+    uri: bytes, call_id: bytes, method: str, via: bytes, local_hostport: bytes
+) -> bytes:
     """Build the OPTIONS request of a health check."""
     return (
         b"%b %b SIP/2.0\r\n%bMax-Forwards: 70\r\nFrom: <sip:probe@%b>;tag=%b\r\nTo: <%b>\r\n"
@@ -111,11 +118,11 @@ def build_options_ping(uri: bytes, call_id: bytes, method: str, via: bytes, here
         method.encode(),
         uri,
         via,
-        here.partition(b";")[0],
+        local_hostport.partition(b";")[0],
         call_id.partition(b"@")[0],
         uri,
         call_id,
         method.encode(),
-        here,
+        local_hostport,
         ALLOW,
     )

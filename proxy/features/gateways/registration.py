@@ -28,7 +28,7 @@ from proxy.transaction.layer import Transaction
 NOT_REGISTERED, REGISTERING, AUTHENTICATING, REGISTERED, TIMEOUT = 0, 1, 2, 3, 4
 INTERNAL_ERROR, WRONG_CREDENTIALS, REGISTRAR_ERROR = 5, 6, 7
 UNREGISTERING, AUTHENTICATING_UNREGISTER = 8, 9
-STATES = (
+REGISTRATION_STATE_NAMES = (
     "NOT_REGISTERED_STATE",
     "REGISTERING_STATE",
     "AUTHENTICATING_STATE",
@@ -43,7 +43,7 @@ STATES = (
 FAILED_STATES: Final = frozenset({TIMEOUT, INTERNAL_ERROR, WRONG_CREDENTIALS, REGISTRAR_ERROR})
 UNREGISTERING_STATES: Final = frozenset({UNREGISTERING, AUTHENTICATING_UNREGISTER})
 AUTH_FAILURE_STATUSES: Final = frozenset({401, 403, 407})
-TOO_BRIEF: Final = 423
+STATUS_INTERVAL_TOO_BRIEF: Final = 423
 CSEQ_STEP: Final = 8  # CSeq numbers reserved per registration, for retries after 401, 407 or 423
 
 
@@ -124,10 +124,10 @@ class TrunkRegistration:
         """The CSeq number of the current REGISTER."""
         return self.spec.cseq + self.retries
 
-    def build_register(self, method: str, via: bytes, here: bytes) -> bytes:
+    def build_register(self, method: str, via: bytes, local_hostport: bytes) -> bytes:
         """Build the REGISTER request."""
         entry, call_id = self.entry, self.spec.call_id
-        self.contact = entry.contact or f"sip:{aor_user_part(entry.aor)}@{here.decode()}"
+        self.contact = entry.contact or f"sip:{aor_user_part(entry.aor)}@{local_hostport.decode()}"
         registrar, tag = entry.registrar.encode(), call_id.partition("@")[0]
         cnonce = new_cnonce(self.worker.features[Gateways].uniform)
         lines = (
@@ -165,7 +165,7 @@ class TrunkRegistration:
         """
         if response.status in AUTH_HEADERS_BY_STATUS:
             return self.entry.username != "" and self.login.accept_challenge(response)
-        if response.status != TOO_BRIEF:
+        if response.status != STATUS_INTERVAL_TOO_BRIEF:
             return False
         least = max(map(_parse_delta_seconds, response.named(b"Min-Expires")), default=0)
         is_longer = 0 < self.expires < least
@@ -230,7 +230,7 @@ class RegisterRequest(ClientRequest):
             self.registration.on_final_status(status, found, self.addresses)
 
 
-def granted_expires(response: Message, ours: bytes, asked: int) -> int:
+def granted_expires(response: Message, our_contact: bytes, requested_s: int) -> int:
     """Return the expiry in seconds that the registrar granted for our contact.
 
     The response also lists other contacts. Some registrars rewrite ours, so a single contact is
@@ -240,19 +240,19 @@ def granted_expires(response: Message, ours: bytes, asked: int) -> int:
         contacts = parse_contacts(response.headers(CONTACT))
     except BadMessage:  # the registration succeeded anyway
         contacts = []
-    found = [each for each in contacts if _is_same_contact(each.uri, ours)] or contacts * (
+    found = [each for each in contacts if _is_same_contact(each.uri, our_contact)] or contacts * (
         len(contacts) == 1
     )
     value = found[0].param(b"expires") if found else None
     if value is None or not value.isdigit():
         value = response.header(EXPIRES) or b""
-    return _parse_delta_seconds(value) if value.isdigit() else asked
+    return _parse_delta_seconds(value) if value.isdigit() else requested_s
 
 
-def _is_same_contact(one: bytes, other: bytes) -> bool:
+def _is_same_contact(first_uri: bytes, second_uri: bytes) -> bool:
     """Return True if two contact URIs have the same user, host and port."""
     try:
-        a, b = parse_uri(one), parse_uri(other)
+        a, b = parse_uri(first_uri), parse_uri(second_uri)
     except BadMessage:
         return False
     return (a.user, a.host, a.port or SIP_PORT) == (b.user, b.host, b.port or SIP_PORT)

@@ -7,7 +7,7 @@ import cython
 from proxy.core.branch import Branch
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.reject_reasons import CHALLENGES, is_ordinary_challenge
+from proxy.core.reject_reasons import CHALLENGE_STATUSES, is_ordinary_challenge
 from proxy.features.gateways.gateway_sets import Gateways
 from proxy.gateways.gateway import Gateway
 from proxy.gateways.health import (
@@ -27,9 +27,9 @@ from proxy.shm.gateway_table import (
 )
 
 NO_ANSWER = b"no answer"
-NO_ADDRESS = b"no address"
-UNREACHABLE = b"unreachable"
-UNAVAILABLE = 503
+REASON_NO_ADDRESS = b"no address"
+REASON_UNREACHABLE = b"unreachable"
+STATUS_UNAVAILABLE = 503
 
 
 def record_gateway_result(
@@ -41,14 +41,14 @@ def record_gateway_result(
     now_ms, wall_ms = cython.cast(cython.longlong, worker.now * 1_000), worker.wall_ms
     will_be_retried = False
     # With a `username`, a challenge means that the gateway has rejected our credentials.
-    if status >= 300 and status in CHALLENGES and not gateway.username:
-        gateways.challengers.remember(request.message.call_id, gateway)
+    if status >= 300 and status in CHALLENGE_STATUSES and not gateway.username:
+        gateways.challenging_gateways.remember(request.message.call_id, gateway)
         will_be_retried = is_ordinary_challenge(request.relaying, branch)
     if request.relaying.invite and not will_be_retried:
         _count_gateway_call(table, row, branch, started, worker.now)
     if (
         200 <= status < 300
-        or (response is not None and status != UNAVAILABLE)
+        or (response is not None and status != STATUS_UNAVAILABLE)
         or branch.has_provisional
     ):
         turned = record_gateway_success(table, row, now_ms, wall_ms)
@@ -59,7 +59,7 @@ def record_gateway_result(
     else:
         table.increment_counter(row, RESPONSE_TIMEOUTS)
         turned = record_gateway_failure(table, row, no_response_reason(branch), wall_ms)
-    if response is not None and status == UNAVAILABLE:
+    if response is not None and status == STATUS_UNAVAILABLE:
         for value in response.named(b"Retry-After"):
             suspend_gateway(table, row, parse_retry_after(value), wall_ms)
     if turned:
@@ -76,17 +76,19 @@ def _count_gateway_call(
         table.increment_counter(row, CALLS_ANSWERED)
     elif branch.response is not None:
         table.count_failure(row, branch.status)
-    if branch.rang_at or answered:
+    if branch.ringing_since or answered:
         table.increment_counter(row, CALLS_RINGING)
-        delay_ms = cython.cast(cython.longlong, ((branch.rang_at or now) - started) * 1_000)
+        delay_ms = cython.cast(cython.longlong, ((branch.ringing_since or now) - started) * 1_000)
         table.increment_counter(row, POST_DIAL_DELAY_MS, delay_ms)
 
 
 def no_response_reason(branch: Branch) -> bytes:
     """Return the failure reason for a branch that got no response from its gateway."""
-    if branch.status != UNAVAILABLE:
+    if branch.status != STATUS_UNAVAILABLE:
         return NO_ANSWER
-    return UNREACHABLE if branch.address is not None or branch.addresses else NO_ADDRESS
+    return (
+        REASON_UNREACHABLE if branch.address is not None or branch.addresses else REASON_NO_ADDRESS
+    )
 
 
 def log_gateway_state(worker: WorkerContext, gateway: Gateway) -> None:

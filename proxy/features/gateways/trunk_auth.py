@@ -100,13 +100,13 @@ class TrunkAuthentication:
 class InDialogAuthRetry(ForkOwner):
     """The handler that resends an in-dialog request with trunk credentials after a challenge.
 
-    It temporarily replaces the owner of the request's fork, and passes every other outcome to that
-    owner.
+    It temporarily receives the results of the request's fork in place of the original `ForkOwner`,
+    and passes on every result other than a challenge.
     """
 
-    def __init__(self, user: ForkOwner, login: TrunkAuthentication) -> None:
-        self.user = user
-        self.login = login
+    def __init__(self, fork_owner: ForkOwner, trunk_auth: TrunkAuthentication) -> None:
+        self.user = fork_owner
+        self.login = trunk_auth
 
     def on_all_branches_failed(self, context: Fork, now: float) -> None:
         """Retry with credentials after a challenge; pass any other failure on to the owner."""
@@ -130,30 +130,30 @@ class InDialogAuthRetry(ForkOwner):
         self.user.on_fork_succeeded(context, now)
 
 
-def retry_with_trunk_auth(gateways: Any, user: ForkOwner, context: Fork, now: float) -> bool:
+def retry_with_trunk_auth(gateways: Any, fork_owner: ForkOwner, fork: Fork, now: float) -> bool:
     """Handle a gateway's challenge to an in-dialog request; False if that does not apply."""
-    branch: Branch = context.branches[-1]
-    worker, client = context.worker, branch.client
+    branch: Branch = fork.branches[-1]
+    worker, client = fork.worker, branch.client
     if branch.status not in AUTH_HEADERS_BY_STATUS or branch.response is None:
         return False
     if client is None:
         return False
-    dialog = context.relay.dialog
+    dialog = fork.relay.dialog
     listener: Address = worker.identity.listeners[client.listener]
     profiles: NameValuePairs = []
     if (
         dialog is not None
         and dialog.from_caller
-        and _follows_dialog_route(context.relay, branch.target)
+        and _follows_dialog_route(fork.relay, branch.target)
     ):
         profiles = dialog.profiles()
     gateway = find_leg_gateway(gateways, profiles, client.address, listener.hostport)
     if gateway is None or not gateway.username:
         return False
-    context.user = InDialogAuthRetry(
-        user, TrunkAuthentication(gateways, context.relay, gateway, branch.target)
+    fork.user = InDialogAuthRetry(
+        fork_owner, TrunkAuthentication(gateways, fork.relay, gateway, branch.target)
     )
-    context.user.on_all_branches_failed(context, now)
+    fork.user.on_all_branches_failed(fork, now)
     return True
 
 
@@ -185,10 +185,10 @@ def find_leg_gateway(
     return found
 
 
-def _allocate_retry_cseq(dialog: Dialog, number: int) -> int:
+def _allocate_retry_cseq(dialog: Dialog, received_cseq: int) -> int:
     """Allocate a new CSeq for resending an in-dialog request with credentials.
 
-    `number` is the CSeq with which the request was received. Return 0 on failure.
+    `received_cseq` is the CSeq with which the request was received. Return 0 on failure.
     """
     taken = 0
     tag, to_caller = (
@@ -199,7 +199,7 @@ def _allocate_retry_cseq(dialog: Dialog, number: int) -> int:
     def take(record: DialogRecord) -> bool:
         nonlocal taken
         leg = record.find_callee(tag)
-        taken = 0 if leg is None else allocate_cseq(leg, to_caller, number)
+        taken = 0 if leg is None else allocate_cseq(leg, to_caller, received_cseq)
         return taken > 0
 
     return taken if dialog.edit_record(take) else 0
@@ -217,6 +217,6 @@ def on_credentials_rejected(
     suppress_challenge(branch)
 
 
-def new_cnonce(uniform: Callable[[], float]) -> bytes:
+def new_cnonce(random_float: Callable[[], float]) -> bytes:
     """Return a random client nonce (cnonce)."""
-    return b"%016x" % int(uniform() * 2**64)
+    return b"%016x" % int(random_float() * 2**64)

@@ -8,7 +8,7 @@ from proxy.core.context cimport WorkerContext
 from proxy.sip.message cimport Message
 
 cdef int RECORD_ROUTE, ROUTE
-cdef bytes HOME_PARAM, WOKEN_PARAM
+cdef bytes HOME_PARAM, PUSH_WOKEN_URI_PARAM
 cdef double HOME_NODE_TIMEOUT_S
 
 

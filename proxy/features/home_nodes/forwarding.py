@@ -22,8 +22,8 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 HOME_PARAM = b";home="
-WOKEN_PARAM = b";woken="  # Request-URI parameter that selects a single push-woken phone
-TRACKED_ELSEWHERE = b"0"  # matches no dialog, so in-dialog requests are not tracked here
+PUSH_WOKEN_URI_PARAM = b";woken="  # Request-URI parameter that selects a single push-woken phone
+UNMATCHED_DIALOG_ID = b"0"  # matches no dialog, so in-dialog requests are not tracked here
 HOME_NODE_TIMEOUT_S = 2.0  # seconds; a live home node sends 100 Trying within 200 ms
 
 
@@ -34,10 +34,12 @@ class HomeNodeRouter(Feature):
     address, and `others` has the other nodes' addresses by node ID.
     """
 
-    def __init__(self, signer: Signer, own: bytes, others: dict[int, bytes]) -> None:
+    def __init__(
+        self, signer: Signer, own_address: bytes, peer_addresses: dict[int, bytes]
+    ) -> None:
         self.signer = signer
-        self.own = own
-        self.others = others
+        self.own = own_address
+        self.others = peer_addresses
 
     def on_foreign_route(self, request: Any) -> None:
         """Mark a request that another cluster node has forwarded for delivery to a local phone."""
@@ -65,7 +67,7 @@ class HomeNodeRouter(Feature):
             return here
         for home, q in best.items():
             here.append(self._home_target(home, q, request.message, called))
-        here.sort(key=_preference)
+        here.sort(key=_target_sort_key)
         return here
 
     def remote_target_after_push(
@@ -79,7 +81,7 @@ class HomeNodeRouter(Feature):
         if not home or phone.sleeper is None:
             return None
         return self._home_target(
-            home, phone.q, message, called + WOKEN_PARAM + phone.sleeper.token_hash
+            home, phone.q, message, called + PUSH_WOKEN_URI_PARAM + phone.sleeper.token_hash
         )
 
     def _home_target(self, home: bytes, q: int, message: Any, called: bytes) -> Target:
@@ -115,7 +117,7 @@ def filter_reachable_bindings(worker: WorkerContext, phones: list[Target]) -> li
     ]
 
 
-def _preference(target: Target) -> int:
+def _target_sort_key(target: Target) -> int:
     return -target.q
 
 
@@ -123,7 +125,7 @@ async def _deliver_from_peer(request: ProxyRequest) -> None:
     """Deliver a request from another cluster node to local bindings, bypassing the policy."""
     if request.message.has(RECORD_ROUTE):
         request.record_route()
-        request.relaying.did = TRACKED_ELSEWHERE
+        request.relaying.did = UNMATCHED_DIALOG_ID
     targets = request.lookup()
     woken = request.uri.param(b"woken")
     if woken:

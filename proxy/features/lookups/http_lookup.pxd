@@ -16,5 +16,5 @@ cdef class HttpLookupClient:
         self, object url, object body, object content_type, double seconds, double now)
     @cython.locals(lookup=HttpLookup)
     cpdef on_result(self, bytes data)
-    cdef _complete_lookup(self, HttpLookup lookup, object answer)
-    cdef on_timeout(self, object number)
+    cdef _complete_lookup(self, HttpLookup lookup, object result)
+    cdef on_timeout(self, object lookup_id)

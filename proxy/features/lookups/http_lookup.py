@@ -20,7 +20,7 @@ from proxy.limits.bounds import HTTP_REQUEST_BODY_BYTES, URI_BYTES
 from proxy.limits.counters import LOOKUP_FAILURES, LOOKUPS
 from proxy.shm.process_table import Counters
 
-FAILURES: Final = (
+FAILURE_TEXTS: Final = (
     "",
     "no answer in time",
     "no connection",
@@ -28,15 +28,22 @@ FAILURES: Final = (
     "too many questions are open",
     "[lookups] enabled is false",
 )
-ANSWERED, TOO_LATE, UNREACHABLE, TOO_LARGE, TOO_MANY, DISABLED = range(len(FAILURES))
+(
+    LOOKUP_OK,
+    LOOKUP_TIMED_OUT,
+    LOOKUP_UNREACHABLE,
+    RESPONSE_TOO_LARGE,
+    TOO_MANY_LOOKUPS,
+    LOOKUPS_DISABLED,
+) = range(len(FAILURE_TEXTS))
 
 PUSH_URL: Final = "push:"  # instead of a URL: the push notification service
 
 # id, worker, milliseconds, URL length, type length, has body
 _REQUEST_HEADER: Final = Struct("<QHIHHB")
 _RESULT_HEADER: Final = Struct("<QHB")  # id, status, failure
-_URL: Final = re.compile(r"https?://[!-~]+")
-_CONTENT_TYPE: Final = re.compile(r"[ -~]{1,128}")
+_URL_PATTERN: Final = re.compile(r"https?://[!-~]+")
+_CONTENT_TYPE_PATTERN: Final = re.compile(r"[ -~]{1,128}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,23 +96,23 @@ class HttpLookupRequest(NamedTuple):
         return cls(number, worker, milliseconds, text[:url], text[url:], body)
 
 
-def encode_http_result(number: int, status: int, failure: int, body: bytes = b"") -> bytes:
+def encode_http_result(lookup_id: int, status: int, failure: int, body: bytes = b"") -> bytes:
     """Encode a lookup's result as an internal message."""
-    return _RESULT_HEADER.pack(number, status, failure) + body
+    return _RESULT_HEADER.pack(lookup_id, status, failure) + body
 
 
 class HttpLookup(Pending):
     """A pending HTTP lookup that a policy awaits."""
 
-    def __init__(self, lookups: HttpLookupClient | None = None, number: int = 0) -> None:
+    def __init__(self, lookups: HttpLookupClient | None = None, lookup_id: int = 0) -> None:
         self.init_state()
         self.lookups = lookups
-        self.number = number
+        self.number = lookup_id
 
     def outcome(self) -> HttpResult:
         """Return the lookup's `HttpResult`, with a failure text if it timed out."""
         result = self.result
-        return failed_http_result(TOO_LATE) if result is TIMED_OUT else result
+        return failed_http_result(LOOKUP_TIMED_OUT) if result is TIMED_OUT else result
 
     def on_timer(self, timer: int, now: float) -> None:
         """Fail the lookup because its deadline has passed."""
@@ -124,17 +131,17 @@ class HttpLookupClient:
     def __init__(
         self,
         worker: int,
-        first: int,
+        initial_id: int,
         send: Callable[[bytes], bool],
         pendings: PendingOperations,
         counters: Counters,
     ) -> None:
-        """Initialise the client; lookup IDs count up from `first`.
+        """Initialise the client; lookup IDs count up from `initial_id`.
 
-        `first` must exceed every ID that an earlier worker process has used.
+        `initial_id` must exceed every ID that an earlier worker process has used.
         """
         self.worker = worker
-        self.last_id = first
+        self.last_id = initial_id
         self.send = send
         self.pendings = pendings
         self.counters = counters
@@ -153,7 +160,7 @@ class HttpLookupClient:
         if not self.pendings.start_operation(lookup, seconds, now) or not self.send(
             question.encode()
         ):
-            self._complete_lookup(lookup, failed_http_result(TOO_MANY))
+            self._complete_lookup(lookup, failed_http_result(TOO_MANY_LOOKUPS))
         else:
             self.pending[self.last_id] = lookup
         return lookup
@@ -164,33 +171,33 @@ class HttpLookupClient:
         lookup = self.pending.pop(number, None)
         if lookup is not None:
             self._complete_lookup(
-                lookup, HttpResult(status, data[_RESULT_HEADER.size :], FAILURES[failure])
+                lookup, HttpResult(status, data[_RESULT_HEADER.size :], FAILURE_TEXTS[failure])
             )
 
-    def _complete_lookup(self, lookup: HttpLookup, answer: HttpResult) -> None:
+    def _complete_lookup(self, lookup: HttpLookup, result: HttpResult) -> None:
         """Complete a lookup with its result, counting a failure."""
-        if answer.failure:
+        if result.failure:
             self.counters.add(LOOKUP_FAILURES, 1)
         if lookup.done:  # rejected: replace LATE with the more specific failure
-            lookup.result = answer
-        lookup.finish(answer)
+            lookup.result = result
+        lookup.finish(result)
 
-    def on_timeout(self, number: int) -> None:
+    def on_timeout(self, lookup_id: int) -> None:
         """Remove a lookup that has timed out, and count the failure."""
         self.counters.add(LOOKUP_FAILURES, 1)
-        self.pending.pop(number, None)
+        self.pending.pop(lookup_id, None)
 
 
 def failed_http_result(failure: int) -> HttpResult:
     """Return an `HttpResult` for the failure code `failure`."""
-    return HttpResult(failure=FAILURES[failure])
+    return HttpResult(failure=FAILURE_TEXTS[failure])
 
 
 def validate_http_request(url: str, body: bytes | None, content_type: str) -> None:
     """Raise ValueError if the URL, body or content type of a lookup is invalid."""
-    if not _URL.fullmatch(url) or len(url) > URI_BYTES:
+    if not _URL_PATTERN.fullmatch(url) or len(url) > URI_BYTES:
         raise ValueError(f"{url!r} is not an http or https URL of at most {URI_BYTES} characters")
     if body is not None and len(body) > HTTP_REQUEST_BODY_BYTES:
         raise ValueError(f"an HTTP request body must not exceed {HTTP_REQUEST_BODY_BYTES} bytes")
-    if body is not None and not _CONTENT_TYPE.fullmatch(content_type):
+    if body is not None and not _CONTENT_TYPE_PATTERN.fullmatch(content_type):
         raise ValueError(f"{content_type!r} is not a valid content type")

@@ -24,13 +24,13 @@ from proxy.limits.counters import SQL_QUERIES, SQL_QUERY_FAILURES
 from proxy.shm.process_table import Counters
 from proxy.storage.queries import Fields, QueryKind, QueryStatus
 
-Value = str | bytes | int | float | None
+SqlParameterValue = str | bytes | int | float | None
 SendToStorage = Callable[[int, Fields, Pending, float], None]
 
-ANSWERED: Final = int(QueryStatus.ANSWERED)
-QUERY: Final = int(QueryKind.QUERY)
+QUERY_STATUS_OK: Final = int(QueryStatus.ANSWERED)
+QUERY_KIND_PLAIN: Final = int(QueryKind.QUERY)
 TYPED_QUERY: Final = int(QueryKind.TYPED_QUERY)
-FAILURES: Final = {
+FAILURE_TEXTS: Final = {
     QueryStatus.ANSWERED: "",
     QueryStatus.UNAVAILABLE: "no database can be asked",
     QueryStatus.FAILED: "the database has refused the statement",
@@ -44,8 +44,8 @@ _FORBIDDEN_IN_QUERY: Final = re.compile(
 )
 _WRITE_VERBS: Final = re.compile(r"\s*(INSERT|UPDATE|DELETE|REPLACE)\b", re.IGNORECASE)
 _FORBIDDEN_IN_WRITE: Final = re.compile(r"['\"\\;#]|--|/\*|\b(OUT|DUMP)FILE\b", re.IGNORECASE)
-PLACEHOLDER: Final = re.compile(r"(?<![:\w]):([A-Za-z_]\w*)")
-_CAST: Final = re.compile(r"::(\w+)")
+PLACEHOLDER_PATTERN: Final = re.compile(r"(?<![:\w]):([A-Za-z_]\w*)")
+_TYPE_CAST_PATTERN: Final = re.compile(r"::(\w+)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,17 +126,21 @@ class PolicySqlClient:
         self.counters = counters
 
     def start_query(
-        self, statement: str, values: dict[str, Value], seconds: float, is_typed: bool = False
+        self,
+        statement: str,
+        values: dict[str, SqlParameterValue],
+        seconds: float,
+        is_typed: bool = False,
     ) -> PendingSqlQuery:
         """Start a read-only query; the returned object completes within `seconds`."""
         fields = encode_sql_query(statement, values, seconds)
         self.counters.add(SQL_QUERIES, 1)
         asked = PendingSqlQuery(self.counters)
-        self.send_request(TYPED_QUERY if is_typed else QUERY, fields, asked, seconds)
+        self.send_request(TYPED_QUERY if is_typed else QUERY_KIND_PLAIN, fields, asked, seconds)
         return asked
 
     def start_write(
-        self, statement: str, values: dict[str, Value], seconds: float
+        self, statement: str, values: dict[str, SqlParameterValue], seconds: float
     ) -> PendingSqlChange:
         """Start an SQL write; the returned object completes within `seconds`."""
         fields = encode_sql_write(statement, values, seconds)
@@ -149,21 +153,23 @@ class PolicySqlClient:
 def to_sql_result(result: Any) -> SqlResult:
     """Convert a query result from the storage process, or `TIMED_OUT`, to an `SqlResult`."""
     if result is TIMED_OUT:
-        return SqlResult(failure=FAILURES[QueryStatus.TOO_LATE])
-    if result.status != ANSWERED or not result.rows:
-        return SqlResult(failure=FAILURES[result.status])
+        return SqlResult(failure=FAILURE_TEXTS[QueryStatus.TOO_LATE])
+    if result.status != QUERY_STATUS_OK or not result.rows:
+        return SqlResult(failure=FAILURE_TEXTS[result.status])
     columns = [(name or b"").decode() for name in result.rows[0]]
     rows = [{columns[at]: row[at] for at in range(len(columns))} for row in result.rows[1:]]
     return SqlResult(rows, "")
 
 
-def encode_sql_write(statement: str, values: dict[str, Value], seconds: float) -> Fields:
+def encode_sql_write(
+    statement: str, values: dict[str, SqlParameterValue], seconds: float
+) -> Fields:
     """Validate and encode an INSERT, UPDATE, DELETE or REPLACE statement and its values."""
     return encode_sql_query(statement, values, seconds, False)
 
 
 def encode_sql_query(
-    statement: str, values: dict[str, Value], seconds: float, is_query: bool = True
+    statement: str, values: dict[str, SqlParameterValue], seconds: float, is_query: bool = True
 ) -> Fields:
     """Validate and encode a statement for the storage process; raise ValueError if invalid."""
     if not 0 < seconds <= SQL_TIMEOUT_SECONDS:
@@ -177,7 +183,7 @@ def encode_sql_query(
     placeholders = _validate_statement(statement, is_query)
     if values.keys() != placeholders:
         # Released policies had to pass a dummy value for the type name of each cast.
-        named = placeholders | (values.keys() & _CAST.findall(statement))
+        named = placeholders | (values.keys() & _TYPE_CAST_PATTERN.findall(statement))
         if named != set(values):
             odd = ", ".join(sorted(named ^ set(values)))
             raise ValueError(f"the query's placeholders and the given values do not match: {odd}")
@@ -200,10 +206,10 @@ def _validate_statement(statement: str, is_query: bool) -> frozenset[str]:
         raise ValueError(
             f"a query must not contain {forbidden[0]}: write :name and pass name=value"
         )
-    return frozenset(PLACEHOLDER.findall(statement))
+    return frozenset(PLACEHOLDER_PATTERN.findall(statement))
 
 
-def _encode_value(value: Value) -> bytes | None:
+def _encode_value(value: SqlParameterValue) -> bytes | None:
     """Encode a query parameter with a one-letter type prefix; None stays None."""
     if value is None:
         return None
@@ -222,7 +228,7 @@ def _encode_value(value: Value) -> bytes | None:
     return kind + text
 
 
-def decode_sql_query(fields: Fields) -> tuple[float, str, dict[str, Value]]:
+def decode_sql_query(fields: Fields) -> tuple[float, str, dict[str, SqlParameterValue]]:
     """Decode a query into (timeout in seconds, statement, values), or raise ValueError."""
     if len(fields) < 2 or len(fields) % 2 or fields[0] is None or fields[1] is None:
         raise ValueError("truncated query")
@@ -232,7 +238,7 @@ def decode_sql_query(fields: Fields) -> tuple[float, str, dict[str, Value]]:
     return int(fields[0]) / 1_000, fields[1].decode(), found
 
 
-def _decode_value(field_: bytes | None) -> Value:
+def _decode_value(field_: bytes | None) -> SqlParameterValue:
     """Decode a query parameter; invalid UTF-8 becomes replacement characters."""
     if field_ is None:
         return None

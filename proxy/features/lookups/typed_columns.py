@@ -6,8 +6,8 @@ from collections.abc import Callable
 from decimal import Decimal
 from typing import Final
 
-_PREFIXES: Final[dict[type, bytes]] = {bool: b"t", int: b"i", float: b"f", Decimal: b"d"}
-_DECODERS: Final[dict[bytes, Callable[[str], object]]] = {
+_PREFIX_BY_TYPE: Final[dict[type, bytes]] = {bool: b"t", int: b"i", float: b"f", Decimal: b"d"}
+_DECODER_BY_PREFIX: Final[dict[bytes, Callable[[str], object]]] = {
     b"t": lambda text: text == "True",
     b"i": int,
     b"f": float,
@@ -25,7 +25,7 @@ def column_to_typed_field(value: object) -> bytes | None:
         return None
     if isinstance(value, (bytes, memoryview)):
         return b"b" + bytes(value)
-    return _PREFIXES.get(type(value), b"s") + str(value).encode("utf-8", "replace")
+    return _PREFIX_BY_TYPE.get(type(value), b"s") + str(value).encode("utf-8", "replace")
 
 
 def typed_field_to_column(field: bytes | None) -> object:
@@ -33,4 +33,4 @@ def typed_field_to_column(field: bytes | None) -> object:
     if field is None:
         return None
     prefix, data = field[:1], field[1:]
-    return data if prefix == b"b" else _DECODERS[prefix](data.decode())
+    return data if prefix == b"b" else _DECODER_BY_PREFIX[prefix](data.decode())

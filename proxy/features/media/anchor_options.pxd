@@ -4,5 +4,6 @@ from proxy.features.media.session cimport MediaSession
 
 @cython.locals(media=MediaAnchor, session=MediaSession)
 cpdef bint anchor_request_media(
-    object request, object caller=*, object callee=*, object networks=*, object record=*,
-    object engines=*, object codecs=*) except -1
+    object request, object caller_profile=*, object callee_profile=*, object networks=*,
+    object record=*,
+    object relay_set=*, object codecs=*) except -1

@@ -14,24 +14,24 @@ from proxy.features.media.session import MediaSession
 if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
-CODEC: Final = re.compile(r"[A-Za-z0-9.\-]{1,32}(/[0-9]{1,6}){0,2}")
-Networks = tuple[str, str] | None  # the relay's interface names for caller and callee
+CODEC_NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9.\-]{1,32}(/[0-9]{1,6}){0,2}")
+RelayInterfaceNames = tuple[str, str] | None  # the relay's interface names for caller and callee
 
 
 def anchor_request_media(
     request: ProxyRequest,
-    caller: str = "",
-    callee: str = "",
-    networks: Networks = None,
+    caller_profile: str = "",
+    callee_profile: str = "",
+    networks: RelayInterfaceNames = None,
     record: bool = False,
-    engines: int = 0,
+    relay_set: int = 0,
     codecs: Collection[str] = (),
 ) -> bool:
-    """Anchor a new call's media at a relay of the set `engines`.
+    """Anchor a new call's media at a relay of the set `relay_set`.
 
     Return False if there is no such set or the request does not create a tracked call.
     """
-    for profile in (caller, callee):
+    for profile in (caller_profile, callee_profile):
         if profile and profile not in MEDIA_PROFILES:
             raise ValueError(
                 f"a media profile must be one of {', '.join(MEDIA_PROFILES)}, not {profile!r}"
@@ -39,12 +39,12 @@ def anchor_request_media(
     names = " ".join(networks or ())
     if networks is not None and len(names.split()) != 2:
         raise ValueError("networks must be two interface names: the caller's and the callee's")
-    if isinstance(codecs, str) or not all(map(CODEC.fullmatch, codecs)):
+    if isinstance(codecs, str) or not all(map(CODEC_NAME_PATTERN.fullmatch, codecs)):
         raise ValueError('codecs must be a sequence of names such as ("PCMA", "PCMU")')
     if request.context is not None:
         raise RuntimeError("anchor_media() must be called before the first relay()")
     media = request.worker.features.get(MediaAnchor)
-    if media is None or engines not in media.engines.sets or request.method != "INVITE":
+    if media is None or relay_set not in media.engines.sets or request.method != "INVITE":
         return False
     if request.in_dialog or not track_call(request):
         return False
@@ -52,8 +52,8 @@ def anchor_request_media(
     if dialog is None:  # a spiral: the call is tracked on its first pass
         return False
     session = MediaSession()
-    session.group = str(engines or "")
-    session.caller, session.callee = caller, callee
+    session.group = str(relay_set or "")
+    session.caller, session.callee = caller_profile, callee_profile
     session.networks, session.codecs = names, " ".join(codecs)
     session.records = "yes" if record else ""
     return media.anchor_call(dialog, session)

@@ -26,7 +26,7 @@ cdef class AnchoredFork(Fork):
     @cython.locals(source=Address)
     cdef bytes _offer_key(self, Branch branch, Address address)
     @cython.locals(now=double, branch=Branch)
-    cpdef _on_offer_rewritten(self, bytes name, Message offer)
+    cpdef _on_offer_rewritten(self, bytes offer_key, Message offer)
     cpdef free_failure_responses(self)
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     @cython.locals(branch=Branch, message=Message)

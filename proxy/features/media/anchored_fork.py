@@ -76,8 +76,7 @@ class AnchoredFork(Fork):
             go_on(self.original_request)
 
     def _offer_key(self, branch: Branch, address: Address) -> bytes:
-        """Return the key under which the SDP offer that the media relay rewrites for a branch is
-        kept.
+        """Return the key in `offers` for the SDP offer that the media relay rewrites for a branch.
 
         Branches normally share one offer, with an empty key. A branch whose callee needs its own
         encryption or network gets its own offer, and the key is its Via branch.
@@ -91,11 +90,11 @@ class AnchoredFork(Fork):
         attempt = branch.attempt + MAX_RESOLVED_TARGETS * self.count_earlier_attempts(branch)
         return self.relay.make_via_branch(branch.target, attempt)
 
-    def _on_offer_rewritten(self, name: bytes, offer: Message | None) -> None:
+    def _on_offer_rewritten(self, offer_key: bytes, offer: Message | None) -> None:
         """Send the branches that waited for a rewritten offer; with None, fail them with 503."""
         now = self.worker.now
-        self.offers[name] = offer
-        for branch in self.waiting_branches.pop(name):
+        self.offers[offer_key] = offer
+        for branch in self.waiting_branches.pop(offer_key):
             if branch.state != LOCATING:
                 continue  # cancelled meanwhile
             if offer is None:

@@ -33,7 +33,7 @@ cdef class MediaAnchor:
     @cython.locals(session=MediaSession, name=bytes)
     cpdef release_relay_sessions(self, Dialog dialog)
     @cython.locals(current=Dialog, found=dict)
-    cpdef on_session_deleted(self, Dialog dialog, bytes name, str recording, dict answer)
+    cpdef on_session_deleted(self, Dialog dialog, bytes session_id, str recording, dict ng_response)
 
 @cython.final
 cdef class SdpRewrite:
@@ -43,33 +43,33 @@ cdef class SdpRewrite:
     cdef bytes sdp, branch
     cdef object callback, selection
     cdef Address receiver
-    cdef bint is_exact, modifies_session
+    cdef bint no_endpoint_learning, modifies_session
     cdef str engine
     cdef int attempts
     @cython.locals(engines=MediaRelayClient, is_offer=bint)
     cdef send_sdp_to_relay(self, MediaSession session)
     cdef bint _select_next_relay(self, MediaSession session) except -1
-    cdef _assign_relay(self, str engine, MediaSession session)
+    cdef _assign_relay(self, str relay_name, MediaSession session)
     cdef send_command(self, MediaSession session)
     @cython.locals(by=bytes, to=bytes, caller=bytes, name=bytes, asked=dict)
     cdef dict _build_command(self, MediaSession session)
     @cython.locals(current=Dialog, session=MediaSession, sent=bytes)
-    cpdef _on_relay_response(self, dict answer)
-    cdef bint _retry_or_fail_over(self, MediaSession session, dict answer) except -1
-    cdef _store_result(self, MediaSession session, dict answer, bytes sent)
+    cpdef _on_relay_response(self, dict ng_response)
+    cdef bint _retry_or_fail_over(self, MediaSession session, dict ng_response) except -1
+    cdef _store_result(self, MediaSession session, dict ng_response, bytes sent)
     cdef _fail(self)
 
 @cython.locals(name=bytes)
-cpdef bytes relay_call_id(Dialog dialog, str number)
-cdef dict _offer_command(bytes name, bytes by, bytes to, bytes text)
-cdef dict _answer_command(bytes name, bytes offerer, bytes by, bytes text)
+cpdef bytes relay_call_id(Dialog dialog, str session_number)
+cdef dict _offer_command(bytes session_id, bytes offerer_tag, bytes answerer_tag, bytes sdp)
+cdef dict _answer_command(bytes session_id, bytes offerer_tag, bytes answerer_tag, bytes sdp)
 @cython.locals(fields=dict)
-cdef dict _sdp_command(str command, bytes name, bytes offerer, bytes answerer, bytes text)
+cdef dict _sdp_command(str command, bytes session_id, bytes offerer, bytes answerer, bytes sdp)
 cpdef bytes dialog_caller_tag(Dialog dialog)
 cpdef MediaSession load_media_session(Dialog dialog)
 cdef _store_media_session(Dialog dialog, MediaSession session)
 @cython.locals(draft=bytearray)
 cpdef bytearray _copy_with_anchor(bytes session, bytes record)
-cpdef bytes copy_with_relay_quality(dict found, bytes record)
+cpdef bytes copy_with_relay_quality(dict new_stats, bytes record)
 @cython.locals(draft=bytearray)
-cpdef bytearray _copy_without_anchor(dict found, bytes record)
+cpdef bytearray _copy_without_anchor(dict new_stats, bytes record)

@@ -61,9 +61,9 @@ class MediaAnchor:
     It has the relay rewrite each SDP, and deletes the relay's session when the call ends.
     """
 
-    def __init__(self, worker: WorkerContext, engines: MediaRelayClient) -> None:
+    def __init__(self, worker: WorkerContext, relay_client: MediaRelayClient) -> None:
         self.worker = worker
-        self.engines = engines
+        self.engines = relay_client
         self.pending_deletes: set[bytes] = set()  # calls with a pending `delete` command
         self.music = ""  # path of the music-on-hold file on the relay hosts
         self.playback_failed: set[str] = set()  # relays whose playback failure has been logged
@@ -91,7 +91,8 @@ class MediaAnchor:
 
         `callback` receives the rewritten message, possibly before this method returns. `receiver`
         is the message's destination, and `branch` the Via branch of a per-branch offer. With
-        `is_exact`, the relay uses the SDP's address and does not learn another from incoming RTP.
+        `no_endpoint_learning`, the relay uses the SDP's address and does not learn another from
+        incoming RTP.
         """
         text = extract_sdp(message)
         if not text and (message.method != "INVITE" or 0 < message.status < 200):
@@ -165,30 +166,30 @@ class MediaAnchor:
         _store_media_session(current, session)
 
     def _replay_answer(
-        self, engine: str, command: dict[str, BencodeValue], _response: NgResponse | None
+        self, relay_name: str, command: dict[str, BencodeValue], _response: NgResponse | None
     ) -> None:
-        self.engines.send_command(engine, command, ignore_response)
+        self.engines.send_command(relay_name, command, ignore_response)
 
-    def release_old_session(self, dialog: Dialog, engine: str, name: bytes) -> None:
+    def release_old_session(self, dialog: Dialog, relay_name: str, session_id: bytes) -> None:
         """Delete a call's session on its previous media relay after the call has moved."""
-        done = partial(self._on_old_session_deleted, dialog, engine, name)
-        if self.engines.is_relay_down(engine):
+        done = partial(self._on_old_session_deleted, dialog, relay_name, session_id)
+        if self.engines.is_relay_down(relay_name):
             done(None)
         else:
-            self.engines.delete_session(engine, name, done, dialog_caller_tag(dialog))
+            self.engines.delete_session(relay_name, session_id, done, dialog_caller_tag(dialog))
 
     def _on_old_session_deleted(
-        self, dialog: Dialog, engine: str, name: bytes, answer: NgResponse | None
+        self, dialog: Dialog, relay_name: str, session_id: bytes, ng_response: NgResponse | None
     ) -> None:
         """Handle the response to `delete` from the media relay that a call has moved away from.
 
         Its quality statistics are stored. If it did not respond, the `delete` is retried later.
         """
         current = self.reopen_dialog(dialog)
-        if answer is None:
-            self.engines.deferred_deletes.append((engine, name))
+        if ng_response is None:
+            self.engines.deferred_deletes.append((relay_name, session_id))
         elif current is not None:
-            found = parse_relay_quality(answer, dialog_caller_tag(current))
+            found = parse_relay_quality(ng_response, dialog_caller_tag(current))
             current.edit_encoded(partial(copy_with_relay_quality, found))
 
     def release_relay_sessions(self, dialog: Dialog) -> None:
@@ -208,19 +209,19 @@ class MediaAnchor:
                 )
 
     def on_session_deleted(
-        self, dialog: Dialog, name: bytes, recording: str, answer: NgResponse | None
+        self, dialog: Dialog, session_id: bytes, recording: str, ng_response: NgResponse | None
     ) -> None:
         """Store an ended call's quality statistics from the media relay's response to `delete`.
 
         If the relay did not respond, the `delete` is retried later.
         """
-        self.pending_deletes.discard(name)
+        self.pending_deletes.discard(session_id)
         current = self.reopen_dialog(dialog)
-        if current is None or answer is None or current.is_live:
+        if current is None or ng_response is None or current.is_live:
             return
         found = add_earlier_packet_counts(
             current.extension(QUALITY_FIELD),
-            parse_relay_quality(answer, dialog_caller_tag(current)),
+            parse_relay_quality(ng_response, dialog_caller_tag(current)),
         )
         silent = [side for side, received in found.items() if not received["packets"]]
         if silent and get_u64(current.encoded_record, AT_ANSWERED):
@@ -252,7 +253,7 @@ class SdpRewrite:
         self.callback = callback
         self.receiver = receiver
         self.branch = branch
-        self.is_exact = is_exact
+        self.no_endpoint_learning = is_exact
         self.engine = ""  # the relay being queried
         self.attempts = 0  # commands sent so far
         self.selection: GatewaySelector | None = None  # relays left to fail over to
@@ -290,16 +291,16 @@ class SdpRewrite:
         self._assign_relay(engine.name, session)
         return True
 
-    def _assign_relay(self, engine: str, session: MediaSession) -> None:
+    def _assign_relay(self, relay_name: str, session: MediaSession) -> None:
         """Record in the dialog which media relay the call is about to use.
 
         This comes before the first command, so that another worker can delete the session after a
         crash.
         """
         if self.modifies_session:
-            session.move_to_relay(engine, self.anchoring.worker.wall_ms)
+            session.move_to_relay(relay_name, self.anchoring.worker.wall_ms)
         else:
-            session.engine = engine
+            session.engine = relay_name
         _store_media_session(self.dialog, session)
 
     def send_command(self, session: MediaSession) -> None:
@@ -321,7 +322,7 @@ class SdpRewrite:
         profile = session.caller if to == caller else session.callee
         transport = self.receiver.transport if self.receiver else UDP
         asked = dict(media_profile_options(profile, transport, self.sdp))
-        if self.is_exact:
+        if self.no_endpoint_learning:
             asked.update(NO_ENDPOINT_LEARNING)
         if session.carries_sdp_answer(self.message):
             asked.update(_answer_command(name, to, by, self.sdp))
@@ -345,23 +346,23 @@ class SdpRewrite:
             asked["record-call"] = session.records
         return asked
 
-    def _on_relay_response(self, answer: NgResponse | None) -> None:
+    def _on_relay_response(self, ng_response: NgResponse | None) -> None:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
         current = self.anchoring.reopen_dialog(self.dialog)
-        sent = None if answer is None else answer.get(b"sdp")
+        sent = None if ng_response is None else ng_response.get(b"sdp")
         if current is not None:
             self.dialog = current
             session = load_media_session(current)
-            if answer is not None and sent:
-                self._store_result(session, answer, sent)
-            elif self._retry_or_fail_over(session, answer):
+            if ng_response is not None and sent:
+                self._store_result(session, ng_response, sent)
+            elif self._retry_or_fail_over(session, ng_response):
                 return
         if sent:
             self.callback(with_sdp(self.message, sent))
         else:
             self._fail()
 
-    def _retry_or_fail_over(self, session: MediaSession, answer: NgResponse | None) -> bool:
+    def _retry_or_fail_over(self, session: MediaSession, ng_response: NgResponse | None) -> bool:
         """After a media relay has failed, send the SDP to the next one, or retry if it did not
         respond.
 
@@ -372,9 +373,9 @@ class SdpRewrite:
         # that relay keeps the session either way
         is_home = self.modifies_session and not session.former
         if self._select_next_relay(session):
-            if answer is None and not is_home:
+            if ng_response is None and not is_home:
                 engines.deferred_deletes.append(asked)
-        elif answer is not None or self.attempts >= MAX_RELAY_ATTEMPTS:
+        elif ng_response is not None or self.attempts >= MAX_RELAY_ATTEMPTS:
             if self.modifies_session and not is_home:
                 engines.deferred_deletes.append(asked)
                 session.revert_to_previous_relay()
@@ -383,12 +384,12 @@ class SdpRewrite:
         self.send_command(session)
         return True
 
-    def _store_result(self, session: MediaSession, answer: NgResponse, sent: bytes) -> None:
+    def _store_result(self, session: MediaSession, ng_response: NgResponse, sent: bytes) -> None:
         """Store the rewritten SDP in the session, and release a replaced relay session."""
         session.record_sdp(self.message, self.sdp, sent)
         if self.branch:
             session.branches += b" " + self.branch
-        for each in answer.get(b"recordings", ()):
+        for each in ng_response.get(b"recordings", ()):
             name = each.decode("utf-8", "replace")
             if name not in session.recording.split():
                 session.recording = f"{session.recording} {name}".strip()
@@ -411,41 +412,47 @@ class SdpRewrite:
 # -- ng commands ----------------------------------------------------------------------------------
 
 
-def relay_call_id(dialog: Dialog, number: str) -> bytes:
+def relay_call_id(dialog: Dialog, session_number: str) -> bytes:
     """Return the call ID under which a call's session is known to the media relay.
 
     It is unique even if the SIP Call-ID is reused, or if the call moves back to a relay that it
     used before.
     """
     name = dialog.call_id + b"/" + dialog.did
-    return name + b"/" + number.encode() if number else name
+    return name + b"/" + session_number.encode() if session_number else name
 
 
-def _offer_command(name: bytes, by: bytes, to: bytes, text: bytes) -> dict[str, BencodeValue]:
-    """Build the rtpengine `offer` command for the SDP `text` in the session `name`.
+def _offer_command(
+    session_id: bytes, offerer_tag: bytes, answerer_tag: bytes, sdp: bytes
+) -> dict[str, BencodeValue]:
+    """Build the rtpengine `offer` command for the SDP `sdp` in the session `session_id`.
 
-    `by` is the offerer's tag, and `to` the receiver's tag, which may still be empty.
+    `offerer_tag` is the offerer's tag, and `answerer_tag` the receiver's tag, which may still be
+    empty.
     """
-    return _sdp_command("offer", name, by, to, text)
+    return _sdp_command("offer", session_id, offerer_tag, answerer_tag, sdp)
 
 
-def _answer_command(name: bytes, offerer: bytes, by: bytes, text: bytes) -> dict[str, BencodeValue]:
-    """Build the rtpengine `answer` command for the SDP `text` in the session `name`.
+def _answer_command(
+    session_id: bytes, offerer_tag: bytes, answerer_tag: bytes, sdp: bytes
+) -> dict[str, BencodeValue]:
+    """Build the rtpengine `answer` command for the SDP `sdp` in the session `session_id`.
 
-    `by` is the answering party's tag, and `offerer` the tag of the party that made the offer.
+    `answerer_tag` is the answering party's tag, and `offerer_tag` the tag of the party that made
+    the offer.
     """
-    return _sdp_command("answer", name, offerer, by, text)
+    return _sdp_command("answer", session_id, offerer_tag, answerer_tag, sdp)
 
 
 def _sdp_command(
-    command: str, name: bytes, offerer: bytes, answerer: bytes, text: bytes
+    command: str, session_id: bytes, offerer: bytes, answerer: bytes, sdp: bytes
 ) -> dict[str, BencodeValue]:
     """Build the fields that the `offer` and `answer` commands share."""
     fields: dict[str, BencodeValue] = {
         "command": command,
-        "call-id": name,
+        "call-id": session_id,
         "from-tag": offerer,
-        "sdp": text,
+        "sdp": sdp,
         "replace": ["origin", "SDP-version"],
     }
     if answerer or command == "answer":
@@ -478,18 +485,23 @@ def _copy_with_anchor(session: bytes, record: bytes) -> bytearray:
     return draft
 
 
-def copy_with_relay_quality(found: QualityStats, record: bytes) -> bytes:
-    """Return a dialog record with a relay's quality statistics added, unless it is final."""
-    if not found or get_u32(record, AT_FLAGS) & CDR_STARTED:
+def copy_with_relay_quality(new_stats: QualityStats, record: bytes) -> bytes:
+    """Return a copy of a dialog record with a media relay's call quality statistics added.
+
+    Nothing is added if the record's statistics are already final.
+    """
+    if not new_stats or get_u32(record, AT_FLAGS) & CDR_STARTED:
         return record
     stored = read_extension(record, QUALITY_FIELD)
-    merged = merge_quality_stats(stored, add_earlier_packet_counts(stored, found))
+    merged = merge_quality_stats(stored, add_earlier_packet_counts(stored, new_stats))
     return copy_with_extension(record, QUALITY_FIELD, merged)
 
 
-def _copy_without_anchor(found: QualityStats, record: bytes) -> bytearray:
-    """Return a dialog record without its media session, and with the final call quality `found`."""
-    merged = merge_quality_stats(read_extension(record, QUALITY_FIELD), found)
+def _copy_without_anchor(new_stats: QualityStats, record: bytes) -> bytearray:
+    """Return a dialog record without its media session, and with the final call quality
+    `new_stats`.
+    """
+    merged = merge_quality_stats(read_extension(record, QUALITY_FIELD), new_stats)
     record = copy_with_extension(record, SESSION_FIELD, b"")
     draft = mutable_copy(copy_with_extension(record, QUALITY_FIELD, merged))
     put_u32(draft, AT_FLAGS, get_u32(record, AT_FLAGS) & ~MEDIA)

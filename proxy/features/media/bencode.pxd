@@ -1,7 +1,7 @@
 cimport cython
 from proxy.sip.draft cimport BytesBuilder
 
-cdef BytesBuilder _draft
+cdef BytesBuilder _encode_buffer
 
 cpdef bytes bencode_dumps(object value)
 @cython.locals(text=bytes, pairs=dict)

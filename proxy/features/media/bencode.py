@@ -9,14 +9,14 @@ from proxy.sip.draft import BytesBuilder
 
 BencodeValue = int | str | bytes | Sequence["BencodeValue"] | dict[str, "BencodeValue"]
 MAX_DEPTH = 32  # of nested lists and dictionaries; rtpengine's statistics have eight levels
-_draft = BytesBuilder()
+_encode_buffer = BytesBuilder()
 
 
 def bencode_dumps(value: BencodeValue) -> bytes:
     """Encode a value as bencode."""
-    _draft.reset()
-    _encode_value(_draft, value)
-    return _draft.to_bytes()
+    _encode_buffer.reset()
+    _encode_value(_encode_buffer, value)
+    return _encode_buffer.to_bytes()
 
 
 def _encode_value(draft: BytesBuilder, value: Any) -> None:

@@ -39,15 +39,15 @@ def _playback_command(dialog: Dialog, tag: bytes, command: str) -> dict[str, Ben
     return {"command": command, "call-id": name, "from-tag": tag}
 
 
-def on_play_response(media: MediaAnchor, engine: str, answer: NgResponse | None) -> None:
+def on_play_response(media: MediaAnchor, relay_name: str, ng_response: NgResponse | None) -> None:
     """Log a playback failure with its reason, once per media relay."""
     if (
-        answer is not None
-        and answer.get(b"result") == b"error"
-        and engine not in media.playback_failed
+        ng_response is not None
+        and ng_response.get(b"result") == b"error"
+        and relay_name not in media.playback_failed
     ):
-        media.playback_failed.add(engine)
-        reason = answer.get(b"error-reason")
+        media.playback_failed.add(relay_name)
+        reason = ng_response.get(b"error-reason")
         media.worker.log.warning(
-            "no music: the engine cannot play it", engine=engine, reason=reason
+            "no music: the engine cannot play it", engine=relay_name, reason=reason
         )

@@ -1,1 +1,1 @@
-cpdef dict media_profile_options(str profile, int transport, bytes text)
+cpdef dict media_profile_options(str profile, int transport, bytes sdp)

@@ -54,7 +54,7 @@ def caller_codec_options(codecs: str, caller_sdp: bytes) -> dict[str, BencodeVal
     return {} if is_understood else {"codec": {"transcode": known[:1]}}
 
 
-def media_profile_options(profile: str, transport: int, text: bytes) -> dict[str, BencodeValue]:
+def media_profile_options(profile: str, transport: int, sdp: bytes) -> dict[str, BencodeValue]:
     """Return the rtpengine options that adapt an SDP to its receiver: RTP, SRTP or WebRTC.
 
     The receiver's media `profile` decides, or else its SIP transport. Only browsers use SIP over
@@ -62,6 +62,6 @@ def media_profile_options(profile: str, transport: int, text: bytes) -> dict[str
     """
     if not profile and transport in WEBSOCKET_TRANSPORTS:
         profile = WEBRTC
-    elif not profile and b"RTP/SAVPF" in text:
+    elif not profile and b"RTP/SAVPF" in sdp:
         profile = "rtp"
     return MEDIA_PROFILES.get(profile, PASSTHROUGH_PROFILE)

@@ -1,1 +1,1 @@
-cpdef dict parse_relay_quality(dict answer, bytes caller)
+cpdef dict parse_relay_quality(dict ng_response, bytes caller)

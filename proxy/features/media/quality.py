@@ -13,14 +13,16 @@ from proxy.features.media.relays import NgResponse
 QualityStats = dict[str, Any]
 
 
-def parse_relay_quality(answer: NgResponse, caller: bytes) -> QualityStats:
+def parse_relay_quality(ng_response: NgResponse, caller: bytes) -> QualityStats:
     """Extract packets, loss (%) and jitter (ms) of caller and callee from a relay response.
 
     Of several callees, the one with the most packets counts. Loss and jitter come from the other
     party's RTCP reports, if any. The result is empty if the response is malformed.
     """
     try:
-        return _stats_by_party(answer.get(b"tags") or {}, answer.get(b"SSRC") or {}, caller)
+        return _stats_by_party(
+            ng_response.get(b"tags") or {}, ng_response.get(b"SSRC") or {}, caller
+        )
     except (AttributeError, KeyError, TypeError, ValueError):
         return {}
 
@@ -60,27 +62,27 @@ def _rtcp_averages(report: Any) -> QualityStats:
     return found
 
 
-def add_earlier_packet_counts(stored: bytes, found: QualityStats) -> QualityStats:
+def add_earlier_packet_counts(stored_json: bytes, new_stats: QualityStats) -> QualityStats:
     """Return a relay's statistics with the packet counts stored from earlier relays added."""
-    known = decode_quality_stats(stored)
+    known = decode_quality_stats(stored_json)
     return {
         side: {**said, "packets": said["packets"] + known.get(side, {}).get("packets", 0)}
-        for side, said in found.items()
+        for side, said in new_stats.items()
     }
 
 
-def decode_quality_stats(stored: bytes) -> QualityStats:
+def decode_quality_stats(stored_json: bytes) -> QualityStats:
     """Decode the call quality statistics stored in a dialog record."""
     try:
-        found: QualityStats = orjson.loads(stored) if stored else {}
+        found: QualityStats = orjson.loads(stored_json) if stored_json else {}
     except orjson.JSONDecodeError:  # a cluster peer may have sent invalid data
         return {}
     return found
 
 
-def merge_quality_stats(stored: bytes, found: QualityStats) -> bytes:
+def merge_quality_stats(stored_json: bytes, new_stats: QualityStats) -> bytes:
     """Merge new statistics into the stored JSON and return the result."""
-    known = decode_quality_stats(stored)
-    for name, said in found.items():
+    known = decode_quality_stats(stored_json)
+    for name, said in new_stats.items():
         known[name] = known.get(name, {}) | said if isinstance(said, dict) else said
     return orjson.dumps(known) if known else b""

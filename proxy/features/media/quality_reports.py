@@ -57,7 +57,9 @@ def _store_quality_report(tracker: DialogTracker, signer: Signer, message: Messa
         if dialog is not None and find_leg_offset(dialog.encoded_record, callee) >= 0:
             dialog.edit_record(
                 partial(
-                    _add_reported_quality, reporter=_uri_user_part(message.from_uri), found=found
+                    _add_reported_quality,
+                    reporter=_uri_user_part(message.from_uri),
+                    new_stats=found,
                 )
             )
             return
@@ -74,7 +76,7 @@ def _parse_local_metrics(report: bytes) -> QualityStats:
     return found
 
 
-def _add_reported_quality(record: DialogRecord, reporter: bytes, found: QualityStats) -> bool:
+def _add_reported_quality(record: DialogRecord, reporter: bytes, new_stats: QualityStats) -> bool:
     """Store the metrics of a phone's voice quality report in the call's dialog record.
 
     They describe the audio that the reporting phone received, so they are stored under the party
@@ -83,7 +85,7 @@ def _add_reported_quality(record: DialogRecord, reporter: bytes, found: QualityS
     if record.flags & CDR_STARTED:
         return False
     heard = "callee" if _uri_user_part(record.from_uri) == reporter else "caller"
-    record.media_stats = merge_quality_stats(record.media_stats, {heard: found})
+    record.media_stats = merge_quality_stats(record.media_stats, {heard: new_stats})
     return True
 
 

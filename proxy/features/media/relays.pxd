@@ -24,17 +24,17 @@ cdef class MediaRelayClient:
     cdef object cookie_counter
     cdef readonly dict pending, members, sets
     cdef public object deferred_deletes
-    cpdef object select_relays(self, bytes key, object number=*)
+    cpdef object select_relays(self, bytes key, object set_number=*)
     @cython.locals(cookie=bytes, sent=NgCommand)
-    cpdef send_command(self, str engine, dict command, object done, bint may_fail=*)
+    cpdef send_command(self, str relay_name, dict command, object on_response, bint may_fail=*)
     @cython.locals(cookie=bytes, body=bytes, sent=NgCommand, answer=dict)
     cpdef on_datagram(self, bytes datagram)
     cdef on_timeout(self, NgCommand sent)
     @cython.locals(member=Gateway)
-    cpdef set_relay_health(self, str engine, bint down)
+    cpdef set_relay_health(self, str relay_name, bint down)
     @cython.locals(member=Gateway)
-    cpdef bint is_relay_down(self, str engine) except -1
+    cpdef bint is_relay_down(self, str relay_name) except -1
     @cython.locals(command=dict)
-    cpdef delete_session(self, str engine, bytes call, object done, bytes tag=*)
+    cpdef delete_session(self, str relay_name, bytes call, object on_response, bytes tag=*)
 
 cpdef dict parse_ng_response(bytes body)

@@ -14,7 +14,7 @@ from typing import Any, Final
 from proxy.core.context import WorkerContext
 from proxy.features.media.bencode import BencodeValue, bencode_dumps, bencode_loads
 from proxy.gateways import health
-from proxy.gateways.choice import WEIGHT, GatewaySelector
+from proxy.gateways.choice import ORDER_BY_WEIGHT, GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from proxy.limits.counters import MEDIA_ERRORS, MEDIA_QUESTIONS_REFUSED, MEDIA_SILENCES
@@ -37,13 +37,13 @@ class NgCommand(TimerOwner):
     def __init__(
         self,
         client: MediaRelayClient,
-        engine: str,
+        relay_name: str,
         cookie: bytes,
         datagram: bytes,
         callback: NgCallback,
     ) -> None:
         self.client = client
-        self.engine = engine
+        self.engine = relay_name
         self.cookie = cookie
         self.datagram = datagram
         self.callback = callback
@@ -96,33 +96,35 @@ class MediaRelayClient:
         self.sets = {}
         for number, members in sets.items():
             used = [each for each in members if (number, each.name) not in unused]
-            self.sets[number] = GatewaySet(used, WEIGHT)
+            self.sets[number] = GatewaySet(used, ORDER_BY_WEIGHT)
 
-    def select_relays(self, key: bytes, number: int = 0) -> GatewaySelector:
+    def select_relays(self, key: bytes, set_number: int = 0) -> GatewaySelector:
         """Return the order in which a call tries a set's relays; it is the same on all nodes."""
         wall_ms = self.worker.wall_ms
-        engines = self.sets.get(number) or GatewaySet([], WEIGHT)
-        return GatewaySelector(engines, self.table, _zero, _zero, wall_ms, key)
+        engines = self.sets.get(set_number) or GatewaySet([], ORDER_BY_WEIGHT)
+        return GatewaySelector(engines, self.table, _return_zero, _return_zero, wall_ms, key)
 
     def send_command(
         self,
-        engine: str,
+        relay_name: str,
         command: dict[str, BencodeValue],
-        done: NgCallback,
+        on_response: NgCallback,
         may_fail: bool = False,
     ) -> None:
-        """Send an ng command to a relay; `done` is called once with the response.
+        """Send an ng command to a relay; `on_response` is called once with the response.
 
         It gets None on timeout, or at once if too many commands are pending. Error responses are
         logged unless `may_fail` is set.
         """
         if len(self.pending) >= MAX_PENDING_MEDIA_REQUESTS:
             self.worker.counters.add(MEDIA_QUESTIONS_REFUSED, 1)
-            done(None)
+            on_response(None)
             return
         self.cookie_counter += 1
         cookie = self.cookie_format % self.cookie_counter
-        sent = NgCommand(self, engine, cookie, cookie + b" " + bencode_dumps(command), done)
+        sent = NgCommand(
+            self, relay_name, cookie, cookie + b" " + bencode_dumps(command), on_response
+        )
         sent.may_fail = may_fail
         self.pending[cookie] = sent
         sent.send(self.worker.now)
@@ -150,26 +152,28 @@ class MediaRelayClient:
         self.set_relay_health(sent.engine, True)
         sent.callback(None)
 
-    def set_relay_health(self, engine: str, down: bool) -> None:
+    def set_relay_health(self, relay_name: str, down: bool) -> None:
         """Publish a relay's up or down state to all workers, and log a change."""
-        member = self.members.get(engine)
+        member = self.members.get(relay_name)
         if member is None or self.table.read_u32(member.row, DOWN) == down:
             return
         if health.set_gateway_health(self.table, member.row, down, b"silent", self.worker.wall_ms):
             event = "media relay is down" if down else "media relay is up again"
-            self.worker.log.warning(event, engine=engine)
+            self.worker.log.warning(event, engine=relay_name)
 
-    def is_relay_down(self, engine: str) -> bool:
+    def is_relay_down(self, relay_name: str) -> bool:
         """Return True if a media relay is marked as down."""
-        member = self.members.get(engine)
+        member = self.members.get(relay_name)
         return member is not None and self.table.read_u32(member.row, DOWN) != 0
 
-    def delete_session(self, engine: str, call: bytes, done: NgCallback, tag: bytes = b"") -> None:
+    def delete_session(
+        self, relay_name: str, call: bytes, on_response: NgCallback, tag: bytes = b""
+    ) -> None:
         """Delete a call's session on a relay; with a party's `tag`, statistics are returned."""
         command: dict[str, BencodeValue] = {"command": "delete", "call-id": call}
         if tag:
             command["from-tag"] = tag
-        self.send_command(engine, command, done)
+        self.send_command(relay_name, command, on_response)
 
     def tick(self) -> None:
         """Ping the media relays that are down, and send the `delete` commands that had to wait.
@@ -188,8 +192,11 @@ class MediaRelayClient:
                 self.delete_session(engine, call, ignore_response)
 
 
-def _zero(*_: object) -> int:
-    """Stand in for the random numbers and call counts that selection by key does not use."""
+def _return_zero(*_: object) -> int:
+    """Return 0, as a stub for the random number and call count callbacks of `GatewaySelector`.
+
+    Media relays are selected by a hash key, which uses neither callback.
+    """
     return 0
 
 
@@ -210,5 +217,5 @@ def parse_ng_response(body: bytes) -> NgResponse:
     return answer
 
 
-def ignore_response(answer: NgResponse | None) -> None:
+def ignore_response(ng_response: NgResponse | None) -> None:
     """Discard a relay's response."""

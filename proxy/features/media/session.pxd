@@ -21,7 +21,7 @@ cdef class MediaSession:
     @cython.locals(by=bytes, to=bytes)
     cpdef bint carries_sdp_answer(self, Message message) except -1
     @cython.locals(by=bytes, side=PartySdp)
-    cpdef bytes cached_answer(self, Message message, bytes text)
+    cpdef bytes cached_answer(self, Message message, bytes sdp)
     @cython.locals(by=bytes, to=bytes, tag=bytes, crosses=bint)
     cpdef record_sdp(self, Message message, bytes received, bytes sent)
 

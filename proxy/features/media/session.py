@@ -29,12 +29,14 @@ BYTES_FIELDS: Final = {
     name.encode(): name for name in ("offerer", "answerer", "before", "branches")
 }
 FAX_MEDIA_LINE: Final = b"m=image "
-CONNECTION_FAMILY: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
+ADDRESS_FAMILY_PATTERN: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|::\s)")
 # A session is stored in zlib format. Up to this size it is not worth compressing, and is written as
 # one stored block (RFC 1951 §3.2.4), which needs no compressor.
 MAX_UNCOMPRESSED_BYTES: Final = 768
-STORED_BLOCK_START: Final = b"\x78\x01\x01"  # the zlib header, and the flags of a final block
-STORED_BLOCK: Final = struct.Struct("<3sHH")  # the start, the length, and its complement
+ZLIB_STORED_BLOCK_START: Final = b"\x78\x01\x01"  # the zlib header, and the flags of a final block
+ZLIB_STORED_BLOCK_HEADER: Final = struct.Struct(
+    "<3sHH"
+)  # the start, the length, and its complement
 CHECKSUM_BYTES: Final = 4
 
 
@@ -107,27 +109,30 @@ class MediaSession:
         """Return "IP4" or "IP6" for a party's media, from its SDP or else its signalling
         address.
         """
-        found = CONNECTION_FAMILY.search(self.sides[tag].received) if tag in self.sides else None
+        found = (
+            ADDRESS_FAMILY_PATTERN.search(self.sides[tag].received) if tag in self.sides else None
+        )
         if found:
             return found[1].decode()
         return "" if receiver is None else "IP6" if receiver.is_v6 else "IP4"
 
-    def would_lose_srtp_keys(self, message: Message, text: bytes) -> bool:
+    def would_lose_srtp_keys(self, message: Message, sdp: bytes) -> bool:
         """Return True if this T.38 offer would make the relay drop the receiver's SRTP keys.
 
         The phone keeps using those keys if the offer is rejected.
         """
         by, to = sender_receiver_tags(message)
         encrypts = b"RTP/SAVP" in self.sides[to].received
-        return encrypts and FAX_MEDIA_LINE in text and FAX_MEDIA_LINE not in self.sides[by].received
+        return encrypts and FAX_MEDIA_LINE in sdp and FAX_MEDIA_LINE not in self.sides[by].received
 
-    def move_to_relay(self, engine: str, number: int) -> None:
-        """Move the call to a new session on the media relay `engine` when a new SDP offer is made.
+    def move_to_relay(self, relay_name: str, session_number: int) -> None:
+        """Move the call to a new session on the media relay `relay_name` when a new SDP offer is
+        made.
 
         The previous session is remembered and keeps running until the offer is answered.
         """
         self.former = self.former or f"{self.engine} {self.number}"
-        self.engine, self.number = engine, str(number)
+        self.engine, self.number = relay_name, str(session_number)
 
     def revert_to_previous_relay(self) -> None:
         """Switch back to the previous relay session after an offer has failed."""
@@ -143,14 +148,14 @@ class MediaSession:
             return self.answerer in (b"", by)
         return not message.is_request or message.method == "ACK"
 
-    def cached_answer(self, message: Message, text: bytes) -> bytes:
+    def cached_answer(self, message: Message, sdp: bytes) -> bytes:
         """Return the relay's rewritten SDP for an SDP answer that it has already processed.
 
-        The result is empty if the SDP `text` is new or is not an answer.
+        The result is empty if the SDP `sdp` is new or is not an answer.
         """
         by, _ = sender_receiver_tags(message)
         side = self.sides.get(by)
-        if side is None or self.answerer != by or side.received != text:
+        if side is None or self.answerer != by or side.received != sdp:
             return b""
         return side.sent if self.carries_sdp_answer(message) else b""
 
@@ -210,7 +215,7 @@ def _compress(text: bytes) -> bytes:
     """Return `text` in zlib format. It compresses well, because a call's SDPs are similar."""
     size = len(text)
     if size <= MAX_UNCOMPRESSED_BYTES:
-        header = STORED_BLOCK.pack(STORED_BLOCK_START, size, size ^ 0xFFFF)
+        header = ZLIB_STORED_BLOCK_HEADER.pack(ZLIB_STORED_BLOCK_START, size, size ^ 0xFFFF)
         return header + text + zlib.adler32(text).to_bytes(CHECKSUM_BYTES, "big")
     # With the default sizes, zlib would clear 128 kB of memory for each call.
     window_bits = min(len(text).bit_length(), zlib.MAX_WBITS)
@@ -219,8 +224,8 @@ def _compress(text: bytes) -> bytes:
 
 
 def _decompress(data: bytes) -> bytes:
-    if not data or data.startswith(STORED_BLOCK_START):
-        return data[STORED_BLOCK.size : -CHECKSUM_BYTES]
+    if not data or data.startswith(ZLIB_STORED_BLOCK_START):
+        return data[ZLIB_STORED_BLOCK_HEADER.size : -CHECKSUM_BYTES]
     return zlib.decompressobj(0).decompress(data, CALL_SDP_BYTES)
 
 

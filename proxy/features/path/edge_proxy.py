@@ -27,7 +27,7 @@ from proxy.core.signing.flow_token import flow_token, flow_token_address
 from proxy.core.targets import retarget_if_flow_closed
 from proxy.errors import BadMessage, RequestRejected
 from proxy.features.path.granted_bindings import register_as_granted, unrestricted_registrar
-from proxy.registrar.layout import BINDING_URI
+from proxy.registrar.layout import PROVENANCE_BINDING
 from proxy.registrar.lookup import Target, target_for
 from proxy.registrar.methods import ALL_METHODS
 from proxy.registrar.rules import RegistrarRules
@@ -43,7 +43,9 @@ CONTACT_PARAM: Final = b";contact="
 SOCKET_PARAM: Final = b";socket="
 # signed instead of a Call-ID, because the token outlives the REGISTER's
 PATH_TOKEN_CONTEXT: Final = b"path"
-ENDPOINT: Final = rb"([\w.:\[\]-]+)(?:~([a-z]+))?"  # host and port, then the transport
+HOSTPORT_TRANSPORT_PATTERN: Final = (
+    rb"([\w.:\[\]-]+)(?:~([a-z]+))?"  # host and port, then the transport
+)
 TRANSPORT_PARAM: Final = re.compile(rb";transport=[^;]*", re.IGNORECASE)
 
 
@@ -140,14 +142,14 @@ def _target_from_token(relay: Relay) -> Target:
 def _target_behind_proxy(phone: Target, route: bytes) -> Target:
     """Return the target for a phone that registered through another proxy in front of this one.
 
-    The request's remaining Route entries come from the REGISTER's own Path, so its sender chose
-    them. Unless the next one, `route`, names that sender, the target is marked for toll fraud
-    checks, so that it cannot lead to a protected address such as a gateway.
+    The request's remaining Route entries come from the Path of the REGISTER, so the REGISTER's
+    sender chose them. If the next entry, `route`, is not that sender's address, the target is
+    marked for toll fraud checks, so that it cannot lead to a gateway or another trusted host.
     """
     hop = parse_uri(parse_name_addr(route).uri)
     target = target_for(phone.uri)
     if not phone.received or (hop.maddr or hop.host) != parse_uri(b"sip:" + phone.received).host:
-        target.provenance = BINDING_URI
+        target.provenance = PROVENANCE_BINDING
     return target
 
 
@@ -170,7 +172,7 @@ def _restored_contacts(relay: Relay) -> list[bytes]:
 def _endpoint_param(name: bytes, uri: Uri) -> bytes:
     """Return a Path parameter with a URI's host, port and transport; empty if they do not fit."""
     value = uri.hostport + (b"~" + uri.transport if uri.transport else b"")
-    return name + value if re.fullmatch(ENDPOINT, value) else b""
+    return name + value if re.fullmatch(HOSTPORT_TRANSPORT_PATTERN, value) else b""
 
 
 def _endpoints_in(tokens: bytes, name: bytes) -> list[bytes]:
@@ -180,5 +182,5 @@ def _endpoints_in(tokens: bytes, name: bytes) -> list[bytes]:
     """
     return [
         hostport + (b";transport=" + transport if transport else b"")
-        for hostport, transport in re.findall(name + ENDPOINT, tokens)
+        for hostport, transport in re.findall(name + HOSTPORT_TRANSPORT_PATTERN, tokens)
     ]

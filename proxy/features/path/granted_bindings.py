@@ -1,7 +1,8 @@
-"""The edge proxy's copy of the bindings that another registrar has accepted.
+"""The edge proxy's copy of the bindings that an upstream registrar has accepted.
 
-The copy is what NAT keepalives are sent for, so it must last exactly as long as the registrar has
-granted (RFC 3261 §10.2.4). This node's own limits on expiry and on contacts do not apply.
+NAT keepalives are sent to the contacts in this copy, so each binding must last exactly as long as
+the registrar has granted (RFC 3261 §10.2.4). This node's own limits on expiry and on the number of
+contacts do not apply.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ COPIED_HEADERS: Final = (
 )
 
 
-def unrestricted_registrar(own: Registrar) -> Registrar:
+def unrestricted_registrar(local_registrar: Registrar) -> Registrar:
     """Return a registrar for the same table and domains that grants every requested expiry."""
-    rules = own.rules
+    rules = local_registrar.rules
     unrestricted = RegistrarRules(
         rules.domains,
         default_expires=rules.default_expires,
@@ -58,7 +59,13 @@ def unrestricted_registrar(own: Registrar) -> Registrar:
         tag=rules.tag,
         push=rules.push and rules.push._replace(max_expires=MAX_EXPIRES_SECONDS),
     )
-    return Registrar(own.table, unrestricted, own.clock, own.error_counts, own.on_binding_event)
+    return Registrar(
+        local_registrar.table,
+        unrestricted,
+        local_registrar.clock,
+        local_registrar.error_counts,
+        local_registrar.on_binding_event,
+    )
 
 
 def register_as_granted(request: Message, response: Message) -> Message:
@@ -74,13 +81,17 @@ def register_as_granted(request: Message, response: Message) -> Message:
         lines.append(b"Expires: %d" % requested)
     for contact in parse_contacts(request.headers(CONTACT)):
         seconds = requested if contact.expires < 0 else contact.expires
-        if seconds != 0 and not contact.star and (granted := _granted(contact, response)) >= 0:
+        if (
+            seconds != 0
+            and not contact.star
+            and (granted := _granted_expiry_s(contact, response)) >= 0
+        ):
             seconds = granted
         lines.append(b"Contact: " + _contact_with_expiry(contact, seconds))
     return parse(b"\r\n".join([*lines, b"Content-Length: 0", b"", b""]))
 
 
-def _granted(contact: ContactValue, response: Message) -> int:
+def _granted_expiry_s(contact: ContactValue, response: Message) -> int:
     """Return the seconds that a response grants to a contact; -1 if it does not say.
 
     A registrar that rewrites contacts lists them with another host and port. If several then have

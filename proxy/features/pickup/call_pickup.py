@@ -30,7 +30,7 @@ from proxy.features.toll_fraud.destinations import is_trusted_source
 from proxy.features.toll_fraud.protected import canonical_uri_host
 from proxy.features.topology_hiding.b2bua_tags import external_dialog_ref
 from proxy.features.uac.dialog_requests import find_initial_invites
-from proxy.registrar.layout import REFERRED
+from proxy.registrar.layout import PROVENANCE_REFERRED
 from proxy.registrar.lookup import Target
 from proxy.shm.table import SharedHashTable
 from proxy.sip.header_ids import RECORD_ROUTE
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from proxy.core.proxy_request import ProxyRequest
 
 SCAN_BATCH_RECORDS: Final = 5_000  # dialog records scanned before yielding to the event loop
-PAUSE_S: Final = 0.1
+PICKUP_STEP_DELAY_S: Final = 0.1
 PICKUP_TIMEOUT_S: Final = 5.0  # a phone that supports Replaces has cancelled its own call by then
 REPLACES_HEADERS: Final = b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
 
@@ -73,9 +73,9 @@ async def pick_up(request: ProxyRequest, user: bytes, strangers: bool) -> bool:
         await _pick_up_external_call(request, call, b"sip:" + taker.aor if taker else b"")
         return True
     name = b"%b;to-tag=%b;from-tag=%b;early-only" % (call.call_id, caller.tag, found.leg.tag)
-    hidden = hiding_state_of_leg(call, found.leg)
-    if hidden is not None:
-        name = external_dialog_ref(worker.signer, hidden, False, name)
+    hiding_state = hiding_state_of_leg(call, found.leg)
+    if hiding_state is not None:
+        name = external_dialog_ref(worker.signer, hiding_state, False, name)
     request.add_header(b"Replaces", name)
     request.add_header(b"Require", b"replaces")  # a phone without Replaces support would just ring
     request.relay([phone])
@@ -83,12 +83,12 @@ async def pick_up(request: ProxyRequest, user: bytes, strangers: bool) -> bool:
 
 
 def reject_unauthorized_pickup(
-    request: ProxyRequest, pickup_user: User | None, strangers: bool
+    request: ProxyRequest, pickup_user: User | None, allow_anyone: bool
 ) -> bool:
     """Return True, after rejecting the request, if its sender may not pick up calls."""
     if needs_authentication(request) and pickup_user is None:
         return True
-    if strangers or _may_pick_up(request, pickup_user):
+    if allow_anyone or _may_pick_up(request, pickup_user):
         return False
     request.reply(403)
     return True
@@ -115,7 +115,7 @@ async def _scan_early_dialogs(
                 calls.update_call(key, payload)
         if cursor == 0:
             return
-        await request.pause(PAUSE_S)
+        await request.pause(PICKUP_STEP_DELAY_S)
 
 
 def _find_registered_contact(worker: WorkerContext, user: bytes, contact: bytes) -> Target | None:
@@ -149,7 +149,9 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
         reached = (
             request.source.uri_target if canonical_uri_host(contact) == request.source.host else b""
         )
-    await request.pause(PAUSE_S)  # the phone must have its early dialog before it is replaced
+    await request.pause(
+        PICKUP_STEP_DELAY_S
+    )  # the phone must have its early dialog before it is replaced
     # The message is routed to the call's worker by Call-ID, like a datagram (R3).
     socket = worker.identity.listeners[request.listener].uri_target
     told = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
@@ -170,7 +172,7 @@ def add_pickup_branch(worker: WorkerContext, data: bytes) -> None:
     target = _find_registered_contact(worker, user, contact)
     if target is None:
         target = target_from_source(contact, reached, socket)
-        target.provenance = 0 if reached else REFERRED
+        target.provenance = 0 if reached else PROVENANCE_REFERRED
     target.headers = replacing
     for invite in find_initial_invites(worker, key):
         context = invite.context

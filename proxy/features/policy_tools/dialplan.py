@@ -19,10 +19,10 @@ COLUMNS: Final = (
     *("dpid", "pr", "match_op", "match_exp", "match_flags", "subst_exp", "repl_exp", "timerec"),
     *("disabled", "attrs"),
 )
-ROWS_PER_STEP: Final = 200  # some milliseconds
-MAX_REPORTED_ROWS: Final = 20  # at most this many invalid rows are reported individually
-_GROUP: Final = re.compile(r"\\([0-9])")
-_CLASS: Final = re.compile(r"\[:(\^?[a-z]+):\]")
+ROWS_PER_LOAD_BATCH: Final = 200  # some milliseconds
+MAX_REPORTED_BAD_ROWS: Final = 20  # at most this many invalid rows are reported individually
+_BACKREFERENCE_PATTERN: Final = re.compile(r"\\([0-9])")
+_POSIX_CLASS_PATTERN: Final = re.compile(r"\[:(\^?[a-z]+):\]")
 POSIX_CLASSES: Final = {  # POSIX classes inside [ ], which Python would read as literal characters
     "digit": "0-9",
     "alpha": "a-zA-Z",
@@ -39,7 +39,7 @@ POSIX_CLASSES: Final = {  # POSIX classes inside [ ], which Python would read as
     "punct": r"!-/:-@\[-`{-~",
 }
 
-Row = Sequence[bytes | None]
+DatabaseRow = Sequence[bytes | None]
 
 
 class Translation(NamedTuple):
@@ -67,7 +67,7 @@ class DialplanRule(NamedTuple):
             found = self.substitution_pattern.search(number)
             if found is None:
                 return None
-            made = _GROUP.sub(lambda group: found[int(group[1])] or "", made)
+            made = _BACKREFERENCE_PATTERN.sub(lambda group: found[int(group[1])] or "", made)
         return Translation(as_bytes(made), as_bytes(self.attrs))
 
 
@@ -105,14 +105,14 @@ class Dialplan:
     def __init__(self) -> None:
         self.bad_rows = 0
         self.errors: list[str] = []  # error messages for the first invalid rows
-        self._plans: dict[int, DialplanRuleSet] = {}
+        self._rule_sets_by_dpid: dict[int, DialplanRuleSet] = {}
 
-    def replace_rules(self, rows: Iterable[Row]) -> None:
+    def replace_rules(self, rows: Iterable[DatabaseRow]) -> None:
         """Replace all rules with `rows` (in COLUMNS order), counting and skipping invalid rows."""
         for _ in self.replace_rules_in_steps(rows):
             pass
 
-    def replace_rules_in_steps(self, rows: Iterable[Row]) -> Iterator[None]:
+    def replace_rules_in_steps(self, rows: Iterable[DatabaseRow]) -> Iterator[None]:
         """Replace all dial plan rules with `rows`, as a generator that yields after each batch.
 
         The worker can do other work between batches. The old rules apply until the generator ends.
@@ -121,31 +121,31 @@ class Dialplan:
         bad = 0
         mistakes: list[str] = []
         for place, row in enumerate(rows):
-            if place % ROWS_PER_STEP == ROWS_PER_STEP - 1:
+            if place % ROWS_PER_LOAD_BATCH == ROWS_PER_LOAD_BATCH - 1:
                 yield
             try:
                 plan, rule = parse_rule_row(row, place)
             except ValueError as error:
                 bad += 1
-                if len(mistakes) < MAX_REPORTED_ROWS:
+                if len(mistakes) < MAX_REPORTED_BAD_ROWS:
                     mistakes.append(str(error))
             else:
                 if rule is not None:
                     plans.setdefault(plan, DialplanRuleSet()).add(rule)
         for each in plans.values():
             each.patterns.sort()
-        self._plans, self.bad_rows, self.errors = plans, bad, mistakes
+        self._rule_sets_by_dpid, self.bad_rows, self.errors = plans, bad, mistakes
 
     def translate(self, number: str | bytes, plan: int) -> Translation | None:
         """Translate a number by one plan; return None if no rule matches or it is too long."""
-        rules, text = self._plans.get(plan), as_text(number)
+        rules, text = self._rule_sets_by_dpid.get(plan), as_text(number)
         if rules is None or len(text) > DIALPLAN_NUMBER_BYTES:
             return None
         rule = rules.find_rule(text)
         return None if rule is None else rule.apply(text)
 
 
-def parse_rule_row(row: Row, place: int) -> tuple[int, DialplanRule | None]:
+def parse_rule_row(row: DatabaseRow, row_index: int) -> tuple[int, DialplanRule | None]:
     """Parse a row into (dpid, rule); the rule is None if disabled. Raises ValueError."""
     fields = [(value or b"").decode("utf-8", "replace") for value in row]
     texts = dict(zip(COLUMNS, fields, strict=True))
@@ -167,10 +167,10 @@ def parse_rule_row(row: Row, place: int) -> tuple[int, DialplanRule | None]:
     has_case = _parse_int_column(texts["match_flags"], "match_flags") & 1 == 0
     pattern = _compile_regex(match, has_case) if numbers["match_op"] == MATCH_REGEX else None
     taken = _compile_regex(subst, has_case) if subst else None
-    wanted = max(map(int, _GROUP.findall(replacement)), default=0) if taken else 0
+    wanted = max(map(int, _BACKREFERENCE_PATTERN.findall(replacement)), default=0) if taken else 0
     if taken and wanted > taken.groups:
         raise ValueError(f"{match!r} has a repl_exp with \\{wanted}, which its subst_exp lacks")
-    rank = numbers["pr"], place
+    rank = numbers["pr"], row_index
     return numbers["dpid"], DialplanRule(
         rank, match, pattern, has_case, taken, replacement, texts["attrs"]
     )
@@ -183,13 +183,15 @@ def _parse_int_column(text: str, column: str) -> int:
         raise ValueError(f"{column} {text!r} is not a number") from None
 
 
-def _compile_regex(expression: str, has_case: bool) -> re.Pattern[str]:
-    unknown = [name for name in _CLASS.findall(expression) if name not in POSIX_CLASSES]
+def _compile_regex(expression: str, is_case_sensitive: bool) -> re.Pattern[str]:
+    unknown = [
+        name for name in _POSIX_CLASS_PATTERN.findall(expression) if name not in POSIX_CLASSES
+    ]
     if unknown:
         raise ValueError(f"{expression!r} uses the unsupported character class [:{unknown[0]}:]")
-    plain = _CLASS.sub(lambda found: POSIX_CLASSES[found[1]], expression)
+    plain = _POSIX_CLASS_PATTERN.sub(lambda found: POSIX_CLASSES[found[1]], expression)
     try:
-        return re.compile(plain, re.ASCII if has_case else re.ASCII | re.IGNORECASE)
+        return re.compile(plain, re.ASCII if is_case_sensitive else re.ASCII | re.IGNORECASE)
     except (re.error, OverflowError) as error:
         raise ValueError(
             f"{expression!r} is not a valid Python regular expression: {error}"

@@ -10,7 +10,7 @@ cdef int PIPE_REFUSALS, PIPES_FULL, _ADMITTED, _TABLE_FULL
 cdef class Ratelimit:
     cdef readonly RateLimitTable pipes
     cdef readonly Counters counters
-    cdef dict _declared
+    cdef dict _configured_pipes
     cdef readonly int _default
 
     @cython.locals(chosen=int, verdict=int, key=bytes)

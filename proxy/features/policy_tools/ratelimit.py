@@ -33,7 +33,7 @@ class Ratelimit:
     ) -> None:
         self.pipes = pipes
         self.counters = counters
-        self._declared = declared
+        self._configured_pipes = declared
         self._default = algorithms.rate_limit_algorithm_id(default_algorithm)
 
     def admit_request(
@@ -41,7 +41,7 @@ class Ratelimit:
     ) -> bool:
         """Return True if a pipe admits one more request; raise ValueError if it has no limit."""
         chosen = self._default
-        declared = self._declared.get(name)
+        declared = self._configured_pipes.get(name)
         if declared is not None:
             chosen = declared.algorithm
             if limit is None:

@@ -43,14 +43,14 @@ if TYPE_CHECKING:
     from proxy.sip.message import Message
 
 PUSH_EVENTS: Final = {"INVITE": "call", "MESSAGE": "message"}  # push event by SIP method
-POLL_S: Final = 0.2  # interval for polling the location record
+REGISTRATION_POLL_S: Final = 0.2  # interval for polling the location record
 SLOW_POLL_S: Final = 1.0  # after FAST_POLL_PERIOD_S, when most phones have registered
 FAST_POLL_PERIOD_S: Final = 6.0
 PUSH_AFTER_S: Final = 1.0  # response timeout before a reachable phone gets a push
 PUSH_TIMEOUT_S: Final = 10.0  # timeout for the push service
 STATUS_TIMEOUT: Final = 408  # after a transaction timeout the caller is gone
 STATUS_NOT_WOKEN: Final = 430  # status of a branch whose phone did not wake; ranks below other 4xx
-UNKNOWN_TOKEN: Final = 410
+STATUS_PUSH_TOKEN_GONE: Final = 410
 MAX_CALLER_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
 
 
@@ -72,21 +72,21 @@ class BranchAwaitingPush(TimerOwner):
         self.branch = branch
         self.push_contact = push_contact
         self.request = request
-        self.is_over = False
+        self.is_done_waiting = False
         self.since = now
         self.until = 0.0
         self.key = b""
-        self.stamp = 0  # stamp of the user's location record at the last poll
+        self.location_version = 0  # stamp of the user's location record at the last poll
         self.caller: dict[str, str] = {}
 
     def on_timer(self, timer: int, now: float) -> None:
         """Poll for the phone's registration and schedule the next poll."""
-        if not self.is_over:
-            pause = POLL_S if now < self.since + FAST_POLL_PERIOD_S else SLOW_POLL_S
+        if not self.is_done_waiting:
+            pause = REGISTRATION_POLL_S if now < self.since + FAST_POLL_PERIOD_S else SLOW_POLL_S
             # first, because the poll may raise
             self.notifier.worker.layer.timers.start(now, pause, self, 0)
             if not self.notifier.poll_registration(self, now):
-                self.is_over = True
+                self.is_done_waiting = True
 
     def resume(self, pending: Pending) -> None:
         """Handle the push service's response or timeout."""
@@ -121,7 +121,7 @@ class PushNotifier(Feature):
         if not is_awake and not self._store_and_push(one, now):
             self._close_waiting_branch(one, now)
             return True
-        self.worker.layer.timers.start(now, POLL_S, one, 0)
+        self.worker.layer.timers.start(now, REGISTRATION_POLL_S, one, 0)
         return not is_awake
 
     def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
@@ -146,96 +146,102 @@ class PushNotifier(Feature):
         context.open_branches += 1
         context.start_branch(target, branch.breadth, now)
 
-    def _store_and_push(self, one: BranchAwaitingPush, now: float) -> bool:
+    def _store_and_push(self, waiting_branch: BranchAwaitingPush, now: float) -> bool:
         """Store the request and send the push; return False if it cannot be stored."""
-        relay, now_s = cast("Fork", one.branch.context).relay, self.worker.wall
+        relay, now_s = cast("Fork", waiting_branch.branch.context).relay, self.worker.wall
         push = self.worker.registrar.rules.push
-        key = stored_request_key(one.request, one.push_contact.token)
+        key = stored_request_key(waiting_branch.request, waiting_branch.push_contact.token)
         # stored by a crashed worker, which already sent the push
         known = self.request_store.stored_until(key)
         until = known or now_s + int(push.timeout_s if push else 0)
         if not self.request_store.store(key, relay, until):
             self.worker.counters.add(ids.PUSHES_REFUSED, 1)
             return False
-        one.key, one.until = key, now + until - now_s
-        one.caller = push_caller_fields(relay)
+        waiting_branch.key, waiting_branch.until = key, now + until - now_s
+        waiting_branch.caller = push_caller_fields(relay)
         if not known:
-            self._send_push(one, PUSH_EVENTS[one.request.method])
+            self._send_push(waiting_branch, PUSH_EVENTS[waiting_branch.request.method])
         return True
 
-    def _send_push(self, one: BranchAwaitingPush, event: str) -> None:
+    def _send_push(self, waiting_branch: BranchAwaitingPush, event: str) -> None:
         """Send a push notification for `event` without waiting for the result."""
         worker = self.worker
         if HttpLookupClient not in worker.features:
             return
-        call_id = one.request.call_id.decode("utf-8", "replace")
-        push = {"event": event, **one.push_contact.push_parameters(event), "call_id": call_id}
-        body = orjson.dumps(push | one.caller)
+        call_id = waiting_branch.request.call_id.decode("utf-8", "replace")
+        push = {
+            "event": event,
+            **waiting_branch.push_contact.push_parameters(event),
+            "call_id": call_id,
+        }
+        body = orjson.dumps(push | waiting_branch.caller)
         worker.counters.add(ids.PUSHES_SENT, 1)
         answer = worker.features[HttpLookupClient].start_lookup(
             PUSH_URL, body, "application/json", PUSH_TIMEOUT_S, worker.now
         )
         if answer.done:
-            self.on_push_response(one, answer.outcome())
+            self.on_push_response(waiting_branch, answer.outcome())
         else:
-            answer.waiter = one
+            answer.waiter = waiting_branch
 
-    def on_push_response(self, one: BranchAwaitingPush, answer: HttpResult) -> None:
+    def on_push_response(self, waiting_branch: BranchAwaitingPush, result: HttpResult) -> None:
         """Handle the push service's response; on 410, remove the token and end the branch."""
-        if answer.ok:
+        if result.ok:
             return
         worker = self.worker
         worker.counters.add(ids.PUSHES_REFUSED, 1)
-        if answer.status == UNKNOWN_TOKEN and not one.is_over:
-            one.is_over = True
-            self._remove_stored_request(one)
-            if one.branch.state == LOCATING:
-                self._close_waiting_branch(one, worker.now)
+        if result.status == STATUS_PUSH_TOKEN_GONE and not waiting_branch.is_done_waiting:
+            waiting_branch.is_done_waiting = True
+            self._remove_stored_request(waiting_branch)
+            if waiting_branch.branch.state == LOCATING:
+                self._close_waiting_branch(waiting_branch, worker.now)
             editor = LocationEditor(worker.registrar.table, worker.registrar.rules, worker.clock)
             with suppress(ShmError):
                 editor.remove_push_token(
-                    one.push_contact.aor, one.push_contact.token, worker.wall_ms
+                    waiting_branch.push_contact.aor,
+                    waiting_branch.push_contact.token,
+                    worker.wall_ms,
                 )
 
     # -- waiting for phones ------------------------------------------------------------------
 
-    def poll_registration(self, one: BranchAwaitingPush, now: float) -> bool:
+    def poll_registration(self, waiting_branch: BranchAwaitingPush, now: float) -> bool:
         """Check whether the phone of a branch that waits for a push has re-registered.
 
         Return True if the branch has to keep waiting.
         """
-        branch, context = one.branch, one.branch.context
+        branch, context = waiting_branch.branch, waiting_branch.branch.context
         if branch.state == FINAL and not branch.status:
             return False  # taken over by another node, which needs the stored request
         if context is None or context.final_status or branch.state > CALLING or branch.is_abandoned:
-            if one.key and branch.is_abandoned and not branch.has_provisional:
-                self._send_cancel_push(one)
+            if waiting_branch.key and branch.is_abandoned and not branch.has_provisional:
+                self._send_cancel_push(waiting_branch)
             # a MESSAGE branch is never cancelled
             if context is not None and branch.state == LOCATING:
-                self._close_waiting_branch(one, now)
-            return self._remove_stored_request(one)
-        phone = self._reregistered_target(one)
+                self._close_waiting_branch(waiting_branch, now)
+            return self._remove_stored_request(waiting_branch)
+        phone = self._reregistered_target(waiting_branch)
         if phone is not None:
-            self._call_woken_phone(one, phone, now)
-            return self._remove_stored_request(one)
-        if one.key and now >= one.until:
+            self._call_woken_phone(waiting_branch, phone, now)
+            return self._remove_stored_request(waiting_branch)
+        if waiting_branch.key and now >= waiting_branch.until:
             self.worker.counters.add(ids.PHONES_TOO_LATE, 1)
-            self._send_cancel_push(one)
+            self._send_cancel_push(waiting_branch)
             if branch.state == LOCATING:
-                self._close_waiting_branch(one, now)
-            return self._remove_stored_request(one)
-        if not one.key and now >= one.since + PUSH_AFTER_S:
-            return self._store_and_push(one, now)
+                self._close_waiting_branch(waiting_branch, now)
+            return self._remove_stored_request(waiting_branch)
+        if not waiting_branch.key and now >= waiting_branch.since + PUSH_AFTER_S:
+            return self._store_and_push(waiting_branch, now)
         return True
 
-    def _reregistered_target(self, one: BranchAwaitingPush) -> Target | None:
+    def _reregistered_target(self, waiting_branch: BranchAwaitingPush) -> Target | None:
         """Return the phone's target if it has re-registered and is reachable, else None."""
-        worker, sleeper = self.worker, one.push_contact
+        worker, sleeper = self.worker, waiting_branch.push_contact
         table = worker.registrar.table
         stamp = table.read_with_stamp(sleeper.aor)[1]
-        if stamp == one.stamp:
+        if stamp == waiting_branch.location_version:
             return None
-        one.stamp = stamp
+        waiting_branch.location_version = stamp
         for target in lookup(table, sleeper.aor, "", worker.wall):
             found = target.sleeper
             if (
@@ -243,25 +249,27 @@ class PushNotifier(Feature):
                 and found.token == sleeper.token
                 and found.last_register_id != sleeper.last_register_id
             ):
-                return self._route_to_phone(one, target)
+                return self._route_to_phone(waiting_branch, target)
         return None
 
-    def _route_to_phone(self, one: BranchAwaitingPush, phone: Target) -> Target | None:
+    def _route_to_phone(self, waiting_branch: BranchAwaitingPush, phone: Target) -> Target | None:
         """Return the target for a re-registered phone, directly or via its home node, or None."""
-        worker, context = self.worker, cast("Fork", one.branch.context)
+        worker, context = self.worker, cast("Fork", waiting_branch.branch.context)
         if HomeNodeRouter in worker.features:
             called = context.relay.request_uri
             elsewhere = worker.features[HomeNodeRouter].remote_target_after_push(
-                one.request, called, phone
+                waiting_branch.request, called, phone
             )
             if elsewhere is not None:
                 return elsewhere
         return phone if is_reachable(worker, phone) else None
 
-    def _call_woken_phone(self, one: BranchAwaitingPush, phone: Target, now: float) -> None:
+    def _call_woken_phone(
+        self, waiting_branch: BranchAwaitingPush, phone: Target, now: float
+    ) -> None:
         """Replace a waiting branch with one to the re-registered phone."""
         self.worker.counters.add(ids.PHONES_WOKEN, 1)
-        branch, client = one.branch, one.branch.client
+        branch, client = waiting_branch.branch, waiting_branch.branch.client
         before = branch.target
         if client is not None and (phone.uri, phone.received) == (before.uri, before.received):
             if not client.address.transport:  # UDP: it has missed all retransmissions so far
@@ -273,35 +281,35 @@ class PushNotifier(Feature):
         context.open_branches += 1
         context.start_branch(phone, branch.breadth, now)
         if client is None:
-            self._close_waiting_branch(one, now)
+            self._close_waiting_branch(waiting_branch, now)
             return
         # the earlier request may still arrive and must then be cancelled
         branch.is_abandoned = True
         context.on_response_timeout(branch, now)
         branch.status = STATUS_NOT_WOKEN
 
-    def _close_waiting_branch(self, one: BranchAwaitingPush, now: float) -> None:
+    def _close_waiting_branch(self, waiting_branch: BranchAwaitingPush, now: float) -> None:
         """Close a branch that was waiting for a push notification to wake its phone.
 
         Either the phone did not register in time, or it did and is called on a new branch.
         """
-        context = cast("Fork", one.branch.context)
-        one.branch.target.sleeper = None
-        context.close_branch(one.branch, STATUS_NOT_WOKEN, None, now)
+        context = cast("Fork", waiting_branch.branch.context)
+        waiting_branch.branch.target.sleeper = None
+        context.close_branch(waiting_branch.branch, STATUS_NOT_WOKEN, None, now)
 
-    def _send_cancel_push(self, one: BranchAwaitingPush) -> None:
+    def _send_cancel_push(self, waiting_branch: BranchAwaitingPush) -> None:
         """Send a "cancel" push for an INVITE that is no longer ringing."""
-        if one.request.method == "INVITE":
-            self._send_push(one, "cancel")
+        if waiting_branch.request.method == "INVITE":
+            self._send_push(waiting_branch, "cancel")
 
-    def _remove_stored_request(self, one: BranchAwaitingPush) -> bool:
+    def _remove_stored_request(self, waiting_branch: BranchAwaitingPush) -> bool:
         """Delete the copy of a request that was stored for crash recovery while it waited for a
         push.
 
         The result is always False, which `poll_registration` returns to stop polling.
         """
-        if one.key:
-            self.request_store.remove(one.key)
+        if waiting_branch.key:
+            self.request_store.remove(waiting_branch.key)
         return False
 
 

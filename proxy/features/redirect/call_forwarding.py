@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from proxy.features.gateways.failover import GatewayResult
 
 DEFAULT_Q = 1_000  # q of a Contact without a q parameter, in thousandths
-REASON = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IGNORECASE)
+REASON_PARAM_PATTERN = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IGNORECASE)
 
 
 async def follow_redirect(
@@ -112,7 +112,7 @@ def _record_forwarder(request: ProxyRequest, user: bytes) -> None:
 
 
 def _next_redirect_uri(
-    response: Message, phone: Target, called: Uri, domains: Domains, visited: list[bytes]
+    response: Message, phone: Target, called_uri: Uri, domains: Domains, visited: list[bytes]
 ) -> bytes:
     """Return the highest-q Contact of a 3xx that was not tried yet, or empty bytes.
 
@@ -130,7 +130,7 @@ def _next_redirect_uri(
         try:
             uri = parse_uri(contact.uri.partition(b"?")[0])
             if uri.scheme == b"tel" or uri.host == own:
-                uri = parse_uri(uri_with(called, uri.user, None, None))
+                uri = parse_uri(uri_with(called_uri, uri.user, None, None))
             if domains.aor_key_for_uri(uri) not in visited:
                 return uri.raw
         except (BadMessage, ValueError):
@@ -138,10 +138,10 @@ def _next_redirect_uri(
     return b""
 
 
-def _redirect_diversion(called: Uri, response: Message) -> bytes:
+def _redirect_diversion(called_uri: Uri, response: Message) -> bytes:
     """Build the Diversion header value (RFC 5806) with the forwarding user and the reason."""
-    said = REASON.search(b",".join(response.named(b"Diversion")))
-    return diversion_value(called.raw, said[1].lower() if said else b"unconditional")
+    said = REASON_PARAM_PATTERN.search(b",".join(response.named(b"Diversion")))
+    return diversion_value(called_uri.raw, said[1].lower() if said else b"unconditional")
 
 
 def diversion_value(diverter: bytes, reason: bytes) -> bytes:
@@ -149,18 +149,18 @@ def diversion_value(diverter: bytes, reason: bytes) -> bytes:
     return b"<%b>;reason=%b;counter=1" % (diverter, reason)
 
 
-def _consume_redirects(context: Fork | None, first: int) -> Target | None:
+def _consume_redirects(fork: Fork | None, first_branch: int) -> Target | None:
     """Return the registered phone whose 3xx is to be followed, and turn all 3xx results into 480.
 
-    No redirect can then reach the caller. Only branches from index `first` on are candidates. The
-    result is None if the 3xx did not come from a registered phone, because its user is then
-    unknown, or if it was already followed.
+    No redirect can then reach the caller. Only branches from index `first_branch` on are
+    candidates. The result is None if the 3xx did not come from a registered phone, because its user
+    is then unknown, or if it was already followed.
     """
-    if context is None:
+    if fork is None:
         return None
-    chosen = context.best_failed_branch(first)
+    chosen = fork.best_failed_branch(first_branch)
     is_new = 300 <= chosen.status < 400
-    for branch in context.branches:
+    for branch in fork.branches:
         if 300 <= branch.status < 400:
             branch.status, branch.response = 480, None
     return chosen.target if is_new and chosen.target.aor else None

@@ -47,7 +47,7 @@ class DelayedRegisterResponses(Feature):
         retry_after: bytes,
         counters: Counters,
         clock: HybridClock,
-        refusals: RejectedWrites,
+        rejected_writes: RejectedWrites,
     ) -> None:
         self.ring = ring
         self.reader = reader
@@ -56,7 +56,7 @@ class DelayedRegisterResponses(Feature):
         self.retry_after = retry_after
         self.counters = counters
         self.clock = clock  # its last value is the version of the change just made
-        self.refusals = refusals
+        self.rejected_writes = rejected_writes
         # Entries: ring position, deadline, request, result to send, version of the change.
         self.queue: deque[tuple[int, float, ServerRequest, RegisterResult, int]] = deque()
 
@@ -79,7 +79,7 @@ class DelayedRegisterResponses(Feature):
         else:
             position, version = self.ring.head_position, _last_version(request, result, table)
         if self.ring.processed_position(self.reader) >= position:
-            return self.refusals.reload_if_changed() and self._reject_if_not_stored(
+            return self.rejected_writes.reload_if_changed() and self._reject_if_not_stored(
                 request, result, position, version
             )
         if len(self.queue) >= self.limit:
@@ -95,7 +95,7 @@ class DelayedRegisterResponses(Feature):
         """Send the responses whose changes the database has stored."""
         done = self.ring.processed_position(self.reader)
         # read after `done`, so it has all rejections up to there
-        is_doubtful = self.refusals.reload_if_changed()
+        is_doubtful = self.rejected_writes.reload_if_changed()
         queue = self.queue
         while queue and queue[0][0] <= done:
             position, _, request, result, version = queue.popleft()
@@ -121,9 +121,9 @@ class DelayedRegisterResponses(Feature):
 
         The response is 500 if the database rejected the change, and 503 if the outcome is unknown.
         """
-        if position <= self.refusals.uncertain_before:
+        if position <= self.rejected_writes.uncertain_before:
             self._reply_503(request)
-        elif aor_change_hash(result.aor, version) in self.refusals.change_hashes:
+        elif aor_change_hash(result.aor, version) in self.rejected_writes.change_hashes:
             request.send_response(500, reason_phrase(500), b"", b"")
         else:
             return False

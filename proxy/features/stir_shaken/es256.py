@@ -16,16 +16,16 @@ from cryptography.hazmat.primitives.asymmetric.utils import (
 )
 from cryptography.hazmat.primitives.hashes import SHA256
 
-_ALGORITHM: Final = ec.ECDSA(SHA256())
-_INTEGER_BYTES: Final = 32
+_ECDSA_SHA256: Final = ec.ECDSA(SHA256())
+_SIGNATURE_INTEGER_BYTES: Final = 32
 
 
 def create_signer(key: ec.EllipticCurvePrivateKey) -> Callable[[bytes], bytes]:
     """Return a function that signs its argument with `key`."""
 
     def sign(data: bytes) -> bytes:
-        r, s = decode_dss_signature(key.sign(data, _ALGORITHM))
-        return r.to_bytes(_INTEGER_BYTES) + s.to_bytes(_INTEGER_BYTES)
+        r, s = decode_dss_signature(key.sign(data, _ECDSA_SHA256))
+        return r.to_bytes(_SIGNATURE_INTEGER_BYTES) + s.to_bytes(_SIGNATURE_INTEGER_BYTES)
 
     return sign
 
@@ -35,12 +35,12 @@ def create_signature_check(point: bytes) -> Callable[[bytes, bytes], bool]:
     key = ec.EllipticCurvePublicKey.from_encoded_point(ec.SECP256R1(), point)
 
     def is_valid(data: bytes, signature: bytes) -> bool:
-        if len(signature) != 2 * _INTEGER_BYTES:
+        if len(signature) != 2 * _SIGNATURE_INTEGER_BYTES:
             return False
-        r = int.from_bytes(signature[:_INTEGER_BYTES])
-        s = int.from_bytes(signature[_INTEGER_BYTES:])
+        r = int.from_bytes(signature[:_SIGNATURE_INTEGER_BYTES])
+        s = int.from_bytes(signature[_SIGNATURE_INTEGER_BYTES:])
         try:
-            key.verify(encode_dss_signature(r, s), data, _ALGORITHM)
+            key.verify(encode_dss_signature(r, s), data, _ECDSA_SHA256)
         except InvalidSignature:
             return False
         return True

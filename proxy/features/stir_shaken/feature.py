@@ -9,10 +9,10 @@ from proxy.core.proxy_request import ProxyRequest
 from proxy.core.registry import Features
 from proxy.core.relay import Relay
 from proxy.features.stir_shaken.numbers import calling_number
-from proxy.features.stir_shaken.passport import ATTESTATION_LEVELS, ORIGID
+from proxy.features.stir_shaken.passport import ATTESTATION_LEVELS, ORIGID_PATTERN
 from proxy.features.stir_shaken.signing import AuthenticationService
 from proxy.features.stir_shaken.verdict import USE_IDENTITY_HEADER, Verdict
-from proxy.features.stir_shaken.verification import UNSIGNED, VerificationService
+from proxy.features.stir_shaken.verification import UNSIGNED_VERDICT, VerificationService
 from proxy.features.stir_shaken.verstat import set_verstat
 from proxy.limits.counters import STIR_FAILED, STIR_UNSIGNED, STIR_VERIFIED
 from proxy.registrar.lookup import Target
@@ -43,7 +43,7 @@ def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool
     """
     if level not in ATTESTATION_LEVELS:
         raise ValueError(f'the attestation level must be "A", "B" or "C", not {level!r}')
-    if origid is not None and not ORIGID.fullmatch(origid):
+    if origid is not None and not ORIGID_PATTERN.fullmatch(origid):
         raise ValueError(f"origid must be 1 to 128 printable ASCII characters, not {origid!r}")
     feature = request.worker.features.get(StirShaken)
     if feature is None or feature.signer is None:
@@ -68,7 +68,7 @@ async def verify_caller(request: ProxyRequest) -> Verdict:
         raise RuntimeError("verify_caller() needs [stir] authorities")
     relay = request.relaying
     if not relay.invite or request.in_dialog:
-        return UNSIGNED
+        return UNSIGNED_VERDICT
     caller = calling_number(relay)
     verdict = await feature.verifier.verify(request, caller)
     set_verstat(relay, caller, verdict.verstat)
@@ -95,7 +95,8 @@ class CallState(TimerOwner):
         self.requested_origid = ""
         self.signed_origid = ""  # empty unless this server has added a `shaken` PASSporT
         self.signed_at = 0
-        self.signed_form: object = None  # the Request-URI and header changes when it was signed
+        # the Request-URI and header changes when it was signed
+        self.signed_uri_and_headers: object = None
         self.added_lines: list[bytes] = []
         self.stored_fields: dict[bytes, bytes] = {}
 
@@ -125,7 +126,7 @@ class CallState(TimerOwner):
         lines = request.relaying.header_changes().lines
         self.added_lines += [line for line in lines if line not in before]
         self.signed_origid, self.signed_at = signature.origid, request.worker.wall
-        self.signed_form = self._current_form()
+        self.signed_uri_and_headers = self._current_uri_and_headers()
         self.update_cdr()
         return signature.has_passport
 
@@ -134,7 +135,7 @@ class CallState(TimerOwner):
         if not self.level:
             return False
         is_recent = self.request.worker.wall - self.signed_at < SIGN_AGAIN_AFTER_S
-        if is_recent and self.signed_form == self._current_form():
+        if is_recent and self.signed_uri_and_headers == self._current_uri_and_headers():
             return False
         # A policy may remove our Identity header on purpose, for a carrier that rejects it.
         ours = [line for line in self.added_lines if line.startswith(b"Identity:")]
@@ -158,7 +159,7 @@ class CallState(TimerOwner):
             self.stored_fields = fields
             dialog.update_extensions(lambda record: fields)
 
-    def _current_form(self) -> object:
+    def _current_uri_and_headers(self) -> object:
         relay = self.request.relaying
         changes = relay.header_changes()
         return relay.request_uri, changes.edits, tuple(changes.lines)

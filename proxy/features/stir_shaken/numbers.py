@@ -15,17 +15,19 @@ from proxy.sip.uri import parse_uri
 ASSERTED_IDENTITY: Final = b"P-Asserted-Identity"
 MAX_DIGITS: Final = 32
 
-_NUMBER: Final = re.compile(r"\+?[0-9*#().-]+")
+_PHONE_NUMBER_PATTERN: Final = re.compile(r"\+?[0-9*#().-]+")
 _PLAIN_NUMBER_URI: Final = re.compile(rb"sip:\+?([0-9]{1,%d})@" % MAX_DIGITS)  # the fast path
-_SEPARATORS: Final = str.maketrans("", "", "+().-")
-_SCHEMES: Final = (b"sip", b"sips", b"tel")
+_STRIP_SEPARATORS_TABLE: Final = str.maketrans("", "", "+().-")
+_NUMBER_URI_SCHEMES: Final = (b"sip", b"sips", b"tel")
 
 
 def canonical_number(text: str) -> str:
     """Return a telephone number without "+" and visual separators; "" if `text` is not one."""
     number = text.removeprefix("+")
     if not (number.isascii() and number.isdigit()):
-        number = text.translate(_SEPARATORS) if _NUMBER.fullmatch(text) else ""
+        number = (
+            text.translate(_STRIP_SEPARATORS_TABLE) if _PHONE_NUMBER_PATTERN.fullmatch(text) else ""
+        )
     return number if len(number) <= MAX_DIGITS else ""
 
 
@@ -37,7 +39,7 @@ def number_in_uri(uri: bytes) -> str:
         parsed = parse_uri(uri)
     except BadMessage:
         return ""
-    if parsed.scheme not in _SCHEMES:
+    if parsed.scheme not in _NUMBER_URI_SCHEMES:
         return ""
     user = parsed.user.partition(b";")[0].decode("latin-1")
     return canonical_number(unquote(user) if "%" in user else user)

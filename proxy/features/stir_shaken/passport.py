@@ -25,12 +25,16 @@ SHAKEN: Final = "shaken"
 DIV: Final = "div"
 ATTESTATION_LEVELS: Final = ("A", "B", "C")
 MAX_IDENTITY_VALUES: Final = 10  # each can cost a certificate download and a signature check
-CERTIFICATE_URL: Final = re.compile(r"[!#-;=?-~]{1,512}")  # printable ASCII without " < >
-ORIGID: Final = re.compile(r"[ -~]{1,128}")
+CERTIFICATE_URL_PATTERN: Final = re.compile(r"[!#-;=?-~]{1,512}")  # printable ASCII without " < >
+ORIGID_PATTERN: Final = re.compile(r"[ -~]{1,128}")
 
 _MAX_CACHED_BYTES: Final = 1_024
-_PARAMETER: Final = re.compile(rb';\s*([\w-]+)\s*=\s*(?:<([^<>]*)>|"([^"]*)"|([^;\s]*))')
-_VALUE: Final = re.compile(rb"(?:[^,<]|<[^<>]*>|<)+")  # a URL in <> may contain commas
+_IDENTITY_PARAM_PATTERN: Final = re.compile(
+    rb';\s*([\w-]+)\s*=\s*(?:<([^<>]*)>|"([^"]*)"|([^;\s]*))'
+)
+_IDENTITY_VALUE_PATTERN: Final = re.compile(
+    rb"(?:[^,<]|<[^<>]*>|<)+"
+)  # a URL in <> may contain commas
 _TO_URL_SAFE: Final = bytes.maketrans(b"+/", b"-_")
 _FROM_URL_SAFE: Final = bytes.maketrans(b"-_+/=", b"+/!!!")  # "!" fails the strict decoder
 
@@ -55,15 +59,15 @@ class PassportEncoder:
 
     def __init__(self, certificate_url: str, sign: Callable[[bytes], bytes]) -> None:
         self._sign = sign
-        self._affixes: dict[str, tuple[bytes, bytes]] = {}
+        self._header_and_params_by_ppt: dict[str, tuple[bytes, bytes]] = {}
         for ppt in (SHAKEN, DIV):
             header = {"alg": "ES256", "ppt": ppt, "typ": "passport", "x5u": certificate_url}
             parameters = f";info=<{certificate_url}>;alg=ES256;ppt={ppt}"
-            self._affixes[ppt] = _encode_json(header) + b".", parameters.encode()
+            self._header_and_params_by_ppt[ppt] = _encode_json(header) + b".", parameters.encode()
 
     def encode(self, ppt: str, claims: dict[str, object]) -> bytes:
         """Return the Identity value, in full form, for a PASSporT of type `ppt`."""
-        header, parameters = self._affixes[ppt]
+        header, parameters = self._header_and_params_by_ppt[ppt]
         signed_data = header + _encode_json(claims)
         return signed_data + b"." + _encode_base64url(self._sign(signed_data)) + parameters
 
@@ -79,7 +83,7 @@ def parse_identity_headers(
     errors: list[VerificationError] = []
     values: list[bytes] = []
     for line in lines:
-        values += _VALUE.findall(line) if b"," in line else (line,)
+        values += _IDENTITY_VALUE_PATTERN.findall(line) if b"," in line else (line,)
     for value in values[:MAX_IDENTITY_VALUES]:
         try:
             passport = parse_identity(value)
@@ -106,7 +110,7 @@ def parse_identity(value: bytes) -> Passport | None:
     if not ppt:
         return None
     if len(parts) != 3:
-        raise _invalid("the Identity header has no PASSporT")
+        raise _invalid_identity_error("the Identity header has no PASSporT")
     header, payload, signature = parts
     claims = _decode_json(payload)
     return _read_claims(ppt, url, claims, header + b"." + payload, _decode_base64url(signature))
@@ -116,24 +120,24 @@ def _read_header(encoded_header: bytes, parameter_text: bytes) -> tuple[str, str
     """Return a PASSporT's type and certificate URL; both are empty for an unsupported type."""
     parameters = {
         name.lower(): (bracketed or quoted or plain).decode("latin-1")
-        for name, bracketed, quoted, plain in _PARAMETER.findall(parameter_text)
+        for name, bracketed, quoted, plain in _IDENTITY_PARAM_PATTERN.findall(parameter_text)
     }
     ppt = parameters.get(b"ppt")
     if ppt not in (SHAKEN, DIV, None):
         return "", ""
     if not encoded_header:
-        raise _invalid("the PASSporT is not in full form")
+        raise _invalid_identity_error("the PASSporT is not in full form")
     header = _decode_json(encoded_header)
     if ppt is None and header.get("ppt") not in (SHAKEN, DIV):
         return "", ""
     if ppt is None or header.get("ppt") != ppt:
-        raise _invalid("the ppt parameter does not match the PASSporT")
+        raise _invalid_identity_error("the ppt parameter does not match the PASSporT")
     if header.get("alg") != "ES256" or parameters.get(b"alg", "ES256") != "ES256":
         raise VerificationError(UNSUPPORTED_CREDENTIAL, "the algorithm is not ES256")
     if header.get("typ") != "passport" or "crit" in header:
-        raise _invalid("the token is not a plain PASSporT")
+        raise _invalid_identity_error("the token is not a plain PASSporT")
     url = parameters.get(b"info", "")
-    if not CERTIFICATE_URL.fullmatch(url):
+    if not CERTIFICATE_URL_PATTERN.fullmatch(url):
         raise VerificationError(BAD_IDENTITY_INFO, "the info parameter is missing or malformed")
     if header.get("x5u") != url:
         raise VerificationError(BAD_IDENTITY_INFO, "x5u does not match the info parameter")
@@ -150,36 +154,36 @@ def _read_claims(
     """Check the type of every required claim, and return the PASSporT."""
     iat = claims.get("iat")
     if isinstance(iat, bool) or not isinstance(iat, (int, float)):
-        raise _invalid("the iat claim is not a number")
-    orig = _number(_tn(claims, "orig"), "orig")
-    called = _tn(claims, "dest")
+        raise _invalid_identity_error("the iat claim is not a number")
+    orig = _canonical_claim_number(_tn_of_claim(claims, "orig"), "orig")
+    called = _tn_of_claim(claims, "dest")
     if not isinstance(called, list) or not called:
         called = [called]
-    dest = tuple([_number(each, "dest") for each in called])
+    dest = tuple([_canonical_claim_number(each, "dest") for each in called])
     if ppt == DIV:
-        div = _number(_tn(claims, "div"), "div")
+        div = _canonical_claim_number(_tn_of_claim(claims, "div"), "div")
         return Passport(ppt, url, iat, orig, dest, div, "", "", signed_data, signature)
     attest, origid = claims.get("attest"), claims.get("origid")
     if not isinstance(attest, str) or attest not in ATTESTATION_LEVELS:
-        raise _invalid("the attest claim is not A, B or C")
-    if not isinstance(origid, str) or not ORIGID.fullmatch(origid):
-        raise _invalid("the origid claim is missing or malformed")
+        raise _invalid_identity_error("the attest claim is not A, B or C")
+    if not isinstance(origid, str) or not ORIGID_PATTERN.fullmatch(origid):
+        raise _invalid_identity_error("the origid claim is missing or malformed")
     return Passport(ppt, url, iat, orig, dest, "", attest, origid, signed_data, signature)
 
 
-def _tn(claims: dict[str, Any], name: str) -> object:
+def _tn_of_claim(claims: dict[str, Any], name: str) -> object:
     claim = claims.get(name)
     return claim.get("tn") if isinstance(claim, dict) else None
 
 
-def _number(value: object, claim: str) -> str:
+def _canonical_claim_number(value: object, claim: str) -> str:
     number = canonical_number(value) if isinstance(value, str) else ""
     if not number:
-        raise _invalid(f"the {claim} claim is not a telephone number")
+        raise _invalid_identity_error(f"the {claim} claim is not a telephone number")
     return number
 
 
-def _invalid(detail: str) -> VerificationError:
+def _invalid_identity_error(detail: str) -> VerificationError:
     return VerificationError(INVALID_IDENTITY_HEADER, detail)
 
 
@@ -194,7 +198,7 @@ def _decode_json(text: bytes) -> dict[str, Any]:
     except orjson.JSONDecodeError:
         value = None
     if not isinstance(value, dict):
-        raise _invalid("a part of the PASSporT is not a JSON object")
+        raise _invalid_identity_error("a part of the PASSporT is not a JSON object")
     return value
 
 
@@ -207,4 +211,4 @@ def _decode_base64url(text: bytes) -> bytes:
     try:
         return binascii.a2b_base64(padded, strict_mode=True)
     except binascii.Error:
-        raise _invalid("a part of the PASSporT is not base64url") from None
+        raise _invalid_identity_error("a part of the PASSporT is not base64url") from None

@@ -91,11 +91,11 @@ class AuthenticationService:
         forwarded = dialled if dialled in destinations else destinations[-1]
         self._add_diversion(relay, original.orig, forwarded)
 
-    def _add_diversion(self, relay: Relay, caller: str, forwarded: str) -> None:
-        """Add a `div` PASSporT if the Request-URI has another number than `forwarded`."""
+    def _add_diversion(self, relay: Relay, caller: str, diverted_number: str) -> None:
+        """Add a `div` PASSporT if the Request-URI has another number than `diverted_number`."""
         target = number_in_uri(relay.request_uri)
-        if target and target != forwarded:
-            self._add_passport(relay, DIV, caller, target, {"div": {"tn": forwarded}})
+        if target and target != diverted_number:
+            self._add_passport(relay, DIV, caller, target, {"div": {"tn": diverted_number}})
 
     def _add_passport(
         self, relay: Relay, ppt: str, caller: str, callee: str, claims: dict[str, object]

@@ -17,7 +17,7 @@ from proxy.features.stir_shaken.verdict import (
 )
 from proxy.sip.header_ids import IDENTITY
 
-UNSIGNED = Verdict(USE_IDENTITY_HEADER, detail="the call has no SHAKEN PASSporT")
+UNSIGNED_VERDICT = Verdict(USE_IDENTITY_HEADER, detail="the call has no SHAKEN PASSporT")
 
 
 class VerificationService:
@@ -42,7 +42,7 @@ class VerificationService:
                 except VerificationError as error:
                     failures.append(Verdict(error.status, detail=error.detail))
         failures += [Verdict(each.status, detail=each.detail) for each in errors]
-        return failures[0] if failures else UNSIGNED
+        return failures[0] if failures else UNSIGNED_VERDICT
 
     async def _verify_chain(
         self, request: ProxyRequest, caller: str, original: Passport, diversions: list[Passport]

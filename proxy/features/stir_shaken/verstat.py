@@ -18,14 +18,16 @@ from proxy.sip.uri import parse_uri
 
 _CALLER_HEADERS: Final = (ASSERTED_IDENTITY, b"P-Preferred-Identity", b"Remote-Party-ID")
 # Any character of a URI parameter may be percent-escaped (RFC 3261 §19.1.4).
-_NAME: Final = b"".join(b"(?:%c|%%%x|%%%x)" % (c, c, c - 32) for c in b"verstat")
-_START: Final = re.compile(rb"(?:;|%%3b)\s*%b" % _NAME, re.IGNORECASE)
+_VERSTAT_NAME_PATTERN: Final = b"".join(b"(?:%c|%%%x|%%%x)" % (c, c, c - 32) for c in b"verstat")
+_VERSTAT_START_PATTERN: Final = re.compile(
+    rb"(?:;|%%3b)\s*%b" % _VERSTAT_NAME_PATTERN, re.IGNORECASE
+)
 # The closing quote is optional, or an unterminated string would take quadratic time.
-_QUOTED: Final = rb'"(?:[^"\\]|\\.)*+"?'
+_QUOTED_STRING_PATTERN: Final = rb'"(?:[^"\\]|\\.)*+"?'
 # Group 1 is a quoted string outside the parameter, such as a display name.
-_PARAMETER: Final = re.compile(
+_VERSTAT_PARAM_PATTERN: Final = re.compile(
     rb"(%b)|%b(?:\s*(?:=|%%3d)\s*(?:%b|[^;>@,?\s\"]*)|(?=[;>@,?\s]|$))"
-    % (_QUOTED, _START.pattern, _QUOTED),
+    % (_QUOTED_STRING_PATTERN, _VERSTAT_START_PATTERN.pattern, _QUOTED_STRING_PATTERN),
     re.IGNORECASE,
 )
 
@@ -64,7 +66,9 @@ def without_verstat(value: bytes) -> bytes:
     if not _may_contain_verstat(value):
         return value
     # In a quoted string only the name is overwritten, in case a phone's parser is lenient.
-    return _PARAMETER.sub(lambda found: _START.sub(b";-", found[1] or b""), value)
+    return _VERSTAT_PARAM_PATTERN.sub(
+        lambda found: _VERSTAT_START_PATTERN.sub(b";-", found[1] or b""), value
+    )
 
 
 def with_verstat(value: bytes, verstat: str) -> bytes:
@@ -90,4 +94,6 @@ def _replace_header(changes: HeaderChanges, name: bytes, values: list[bytes]) ->
 
 
 def _may_contain_verstat(text: bytes) -> bool:
-    return b"verstat" in text.lower() or (b"%" in text and _START.search(text) is not None)
+    return b"verstat" in text.lower() or (
+        b"%" in text and _VERSTAT_START_PATTERN.search(text) is not None
+    )

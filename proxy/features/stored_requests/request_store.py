@@ -74,10 +74,10 @@ class RequestStore(Feature):
     Another worker can resume a stored request. `process` is this worker's PID.
     """
 
-    def __init__(self, worker: WorkerContext, table: LocationTable, process: int) -> None:
+    def __init__(self, worker: WorkerContext, table: LocationTable, pid: int) -> None:
         self.worker = worker
         self.table = table
-        self.process = process
+        self.process = pid
 
     def on_long_wait(self, relay: Relay, until: int) -> bytes:
         """Store a ringing INVITE, so that its policy resumes elsewhere after a crash (R22)."""

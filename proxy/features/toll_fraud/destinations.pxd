@@ -11,8 +11,9 @@ from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 
-cdef int AT_FLAGS, CALLER_CERTIFIED, CONTACT, LEG_CONTACT, LEG_DESTINATION, SOURCE
-cdef int BINDING_URI, DENIED, IN_DIALOG, REFERRED, UNROUTED
+cdef int AT_FLAGS, CALLER_TLS_VERIFIED, CONTACT, LEG_CONTACT, LEG_DESTINATION, SOURCE
+cdef int PROVENANCE_BINDING, PROVENANCE_DENIED, PROVENANCE_IN_DIALOG, PROVENANCE_REFERRED
+cdef int PROVENANCE_UNSIGNED_ROUTE
 
 cpdef bint is_destination_allowed(Relay relay, Target target, Address address) except -1
 @cython.locals(protected=ProtectedAddresses)
@@ -20,11 +21,11 @@ cpdef bint is_protected_address(WorkerContext worker, Address address) except -1
 @cython.locals(dialog=Dialog, method=str, payload=bytes, leg=Py_ssize_t, seen_at=bytes,
                source=bytes, is_known=bint, is_party=bint)
 cdef bint _dialog_may_reach(Relay relay, Target target, Address address) except -1
-cdef bint _redials(Dialog dialog, bytes request_uri) except -1
+cdef bint _reinvite_dials_new_number(Dialog dialog, bytes request_uri) except -1
 @cython.locals(message=Message)
 cdef bint _has_party_token(Relay relay) except -1
 cdef bint _party_may_reach(
-    WorkerContext worker, bytes seen_at, Address address, str method) except -1
+    WorkerContext worker, bytes party_address, Address address, str method) except -1
 @cython.locals(message=Message, tokens=bytes)
 cpdef bytes protected_party_tokens(Relay relay, bint caller, bint callee)
 cdef bytes _party_token(Relay relay, bytes name, bytes caller_tag)

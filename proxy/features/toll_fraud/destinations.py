@@ -23,7 +23,7 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     AT_FLAGS,
-    CALLER_CERTIFIED,
+    CALLER_TLS_VERIFIED,
     CONTACT,
     LEG_CONTACT,
     LEG_DESTINATION,
@@ -33,7 +33,7 @@ from proxy.dialog.record import read_dialog_string, read_leg_string
 from proxy.dialog.rejection_sources import FORBIDDEN_TARGET
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups
-from proxy.features.home_nodes.forwarding import TRACKED_ELSEWHERE
+from proxy.features.home_nodes.forwarding import UNMATCHED_DIALOG_ID
 from proxy.features.toll_fraud.protected import (
     ProtectedAddresses,
     canonical_address_host,
@@ -42,7 +42,13 @@ from proxy.features.toll_fraud.protected import (
 )
 from proxy.features.toll_fraud.reporting import report_denial
 from proxy.limits.counters import FORBIDDEN_TARGETS
-from proxy.registrar.layout import BINDING_URI, DENIED, IN_DIALOG, REFERRED, UNROUTED
+from proxy.registrar.layout import (
+    PROVENANCE_BINDING,
+    PROVENANCE_DENIED,
+    PROVENANCE_IN_DIALOG,
+    PROVENANCE_REFERRED,
+    PROVENANCE_UNSIGNED_ROUTE,
+)
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.headers import parse_name_addr, split_commas
@@ -52,9 +58,9 @@ if not cython.compiled:
     from proxy.shm.words import get_u32
     from proxy.sip.grammar import contains_text
 
-FORBIDDEN: Final = 403
-UNAVAILABLE: Final = 480
-CHARGEABLE: Final = ("INVITE", "REFER", "MESSAGE")
+STATUS_FORBIDDEN: Final = 403
+STATUS_UNAVAILABLE: Final = 480
+CHARGEABLE_METHODS: Final = ("INVITE", "REFER", "MESSAGE")
 # Record-Route parameters of an untracked dialog; route.py collects those that start with "calle".
 TRUSTED_CALLER: Final = b";caller-trusted="
 TRUSTED_CALLEE: Final = b";callee-trusted="
@@ -71,17 +77,20 @@ def is_destination_allowed(relay: Relay, target: Target, address: Address) -> bo
         worker, relay.next_hop(target).raw
     ):
         return True
-    if target.provenance == BINDING_URI:
+    if target.provenance == PROVENANCE_BINDING:
         allowed, origin = _binding_may_reach(worker, target, address), "registered contact"
-    elif target.provenance == IN_DIALOG:
+    elif target.provenance == PROVENANCE_IN_DIALOG:
         allowed, origin = _dialog_may_reach(relay, target, address), "in-dialog target"
-    elif target.provenance == UNROUTED:
+    elif target.provenance == PROVENANCE_UNSIGNED_ROUTE:
         is_known = bool(relay.account) or is_trusted_source(worker, relay.source)
-        allowed, origin = is_known or relay.message.method not in CHARGEABLE, "in-dialog target"
+        allowed, origin = (
+            is_known or relay.message.method not in CHARGEABLE_METHODS,
+            "in-dialog target",
+        )
     else:
         allowed, origin = False, "redirect or transfer target"
     if not allowed:
-        target.provenance |= DENIED
+        target.provenance |= PROVENANCE_DENIED
         worker.counters.add(FORBIDDEN_TARGETS, 1)
         detail = b"%b %b leads to %b" % (origin.encode(), target.uri, address.hostport)
         report_denial(relay, FORBIDDEN_TARGET, denial_status(target), detail, target.aor)
@@ -93,7 +102,7 @@ def denial_status(target: Target) -> int:
 
     A denied registered contact is treated like an unreachable phone.
     """
-    return UNAVAILABLE if target.provenance & BINDING_URI else FORBIDDEN
+    return STATUS_UNAVAILABLE if target.provenance & PROVENANCE_BINDING else STATUS_FORBIDDEN
 
 
 def is_protected_address(worker: WorkerContext, address: Address) -> bool:
@@ -135,7 +144,7 @@ def mark_target_as_referred(relay: Relay, target: Target) -> None:
     if not target.provenance and canonical_uri_host(target.uri) == canonical_uri_host(
         relay.referred_uri
     ):
-        target.provenance = REFERRED
+        target.provenance = PROVENANCE_REFERRED
 
 
 # -- bindings --------------------------------------------------------------------------------------
@@ -152,7 +161,7 @@ def _binding_may_reach(worker: WorkerContext, binding: Target, address: Address)
     hosts, host = verified_register_hosts(worker, binding), canonical_address_host(address)
     if not binding.path:
         return host in hosts
-    if host != hosts[0] and not _are_one_system(worker, hosts[0], host):
+    if host != hosts[0] and not _are_same_carrier_or_pbx(worker, hosts[0], host):
         return False
     # The edge proxy forwards along the rest of the Path, and gateways may trust it as well.
     later = [parse_name_addr(value).uri for value in split_commas(binding.path)[1:]]
@@ -188,10 +197,12 @@ def _is_protected_host(worker: WorkerContext, address: Address) -> bool:
 
 
 def _is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_path: bool) -> bool:
-    """Return True if a Path entry or Contact beyond the edge proxy `edge` names a protected host.
+    """Return True if a Path entry or Contact beyond the edge proxy `edge` points to a protected
+    host.
 
-    Protected hosts, such as gateways, are those guarded against toll fraud. A trusted network does
-    not count, because the private Contact of a phone may fall into it.
+    Protected hosts, such as gateways, are those that toll fraud protection guards. A host that is
+    merely inside a trusted network does not count, because a phone's private Contact address may
+    fall into that network.
     """
     address = address_in_uri(uri)
     if address is None:
@@ -199,7 +210,9 @@ def _is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_p
     if not is_protected_address(worker, address):
         return False
     host = canonical_address_host(address)
-    if is_path and _are_one_system(worker, edge, host):  # a second interface of the edge proxy
+    if is_path and _are_same_carrier_or_pbx(
+        worker, edge, host
+    ):  # a second interface of the edge proxy
         return False
     if _is_gateway_host(worker, host):
         return True
@@ -207,22 +220,22 @@ def _is_gateway_behind_edge(worker: WorkerContext, uri: bytes, edge: bytes, is_p
     return row is None or row.mask == (128 if b":" in host else 32)
 
 
-def _are_one_system(worker: WorkerContext, one: bytes, other: bytes) -> bool:
+def _are_same_carrier_or_pbx(worker: WorkerContext, host: bytes, other_host: bytes) -> bool:
     """Return True if two hosts belong to the same carrier or PBX.
 
-    They must be in the same gateway set or, if `other` is not a gateway, in the same group of the
-    `address` table.
+    They must be in the same gateway set or, if `other_host` is not a gateway, in the same group of
+    the `address` table.
     """
     gateways = worker.features[ProtectedAddresses].gateways
-    if gateways is not None and other in gateways.sources.hosts:
+    if gateways is not None and other_host in gateways.sources.hosts:
         ours, theirs = (
-            gateways.sources.gateways_at_host(one),
-            gateways.sources.gateways_at_host(other),
+            gateways.sources.gateways_at_host(host),
+            gateways.sources.gateways_at_host(other_host),
         )
         sets = (set(each.members) for each in gateways.sets.values())
         return any(members & ours and members & theirs for members in sets)
-    group = worker.features[ProtectedAddresses].address_group_id(one)
-    return group >= 0 and group == worker.features[ProtectedAddresses].address_group_id(other)
+    group = worker.features[ProtectedAddresses].address_group_id(host)
+    return group >= 0 and group == worker.features[ProtectedAddresses].address_group_id(other_host)
 
 
 # -- dialogs ---------------------------------------------------------------------------------------
@@ -241,14 +254,14 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
         is_known = not source
         if dialog.from_caller:
             seen_at = read_leg_string(payload, leg, LEG_DESTINATION)
-        elif get_u32(payload, AT_FLAGS) & CALLER_CERTIFIED:
+        elif get_u32(payload, AT_FLAGS) & CALLER_TLS_VERIFIED:
             is_known = True
         if is_known or seen_at:
             is_party = is_known or _party_may_reach(relay.worker, seen_at, address, method)
             if not is_party and not _has_party_token(relay):  # a spiral's second pass has tokens
                 return False
-            return method != "INVITE" or not _redials(dialog, target.uri)
-    if method not in CHARGEABLE:
+            return method != "INVITE" or not _reinvite_dials_new_number(dialog, target.uri)
+    if method not in CHARGEABLE_METHODS:
         return True
     if (
         relay.get_remaining_routes()
@@ -256,18 +269,18 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
     ):
         return True  # that node checks the next hop
     if is_dialog_record_missing(relay):
-        return method != "REFER" and not _dials(target.uri, b"", b"")
+        return method != "REFER" and not _dials_new_number(target.uri, b"", b"")
     return _has_party_token(relay)
 
 
-def _redials(dialog: Dialog, request_uri: bytes) -> bool:
+def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
     """Return True if the Request-URI of a re-INVITE dials a number that is new to its dialog."""
     payload = dialog.encoded_record
     if dialog.from_caller:
         contact = read_leg_string(payload, dialog.callee_leg_offset, LEG_CONTACT)
     else:
         contact = read_dialog_string(payload, CONTACT)
-    return _dials(request_uri, contact, dialog.extension(b"number"))
+    return _dials_new_number(request_uri, contact, dialog.extension(b"number"))
 
 
 def _has_party_token(relay: Relay) -> bool:
@@ -288,7 +301,7 @@ def is_dialog_record_missing(relay: Relay) -> bool:
 
     The call has ended, the request has an invented tag, or the record was lost in a failover.
     """
-    return relay.did not in (b"", TRACKED_ELSEWHERE)
+    return relay.did not in (b"", UNMATCHED_DIALOG_ID)
 
 
 def is_dialling_protected(relay: Relay, target: Target) -> bool:
@@ -296,43 +309,51 @@ def is_dialling_protected(relay: Relay, target: Target) -> bool:
     worker, hop = relay.worker, relay.next_hop(target).raw
     address = address_in_uri(hop)
     if address is None:
-        return _names_gateway(worker, hop) and _dials(target.uri, b"", b"")
-    return is_protected_address(worker, address) and _dials(target.uri, b"", b"")
+        return _names_gateway(worker, hop) and _dials_new_number(target.uri, b"", b"")
+    return is_protected_address(worker, address) and _dials_new_number(target.uri, b"", b"")
 
 
-def _party_may_reach(worker: WorkerContext, seen_at: bytes, address: Address, method: str) -> bool:
-    """Return True if a request for one party of a tracked call may go to a gateway or trusted host.
+def _party_may_reach(
+    worker: WorkerContext, party_address: bytes, address: Address, method: str
+) -> bool:
+    """Return True if an in-dialog request for a party may go to `address`, a gateway or trusted
+    host.
 
-    The party counts as being at `seen_at`, where the INVITE came from or was sent to, whatever its
-    Contact says.
+    The party's location is taken to be `party_address`, the address that the INVITE came from or
+    was sent to. Its Contact is not trusted.
     """
-    if seen_at == address.uri_target:
+    if party_address == address.uri_target:
         return True
-    seen = address_in_uri(b"sip:" + seen_at)
+    seen = address_in_uri(b"sip:" + party_address)
     if seen is None:
-        return method not in CHARGEABLE
+        return method not in CHARGEABLE_METHODS
     host = canonical_address_host(seen)
     if host == canonical_address_host(address):
         return True
     if not is_protected_address(worker, seen):
         return False
-    return method not in CHARGEABLE or _may_hand_over(worker, host, canonical_address_host(address))
+    return method not in CHARGEABLE_METHODS or _may_use_other_host(
+        worker, host, canonical_address_host(address)
+    )
 
 
-def _may_hand_over(worker: WorkerContext, party: bytes, other: bytes) -> bool:
-    """Return True if a party at the protected host `party` may get in-dialog requests at `other`.
+def _may_use_other_host(worker: WorkerContext, party_host: bytes, other_host: bytes) -> bool:
+    """Return True if in-dialog requests for a party at the host `party_host` may be sent to
+    `other_host`.
 
     Both hosts are gateways or trusted addresses. A carrier may use several hosts, but a customer's
     PBX must not name the carrier as its Contact.
     """
-    if _is_gateway_host(worker, party):
-        return not _is_gateway_host(worker, other) or _are_one_system(worker, party, other)
+    if _is_gateway_host(worker, party_host):
+        return not _is_gateway_host(worker, other_host) or _are_same_carrier_or_pbx(
+            worker, party_host, other_host
+        )
     protected = worker.features[ProtectedAddresses]
-    is_cluster_node = party in protected.peers or protected.address_group_id(party) < 0
-    return is_cluster_node or _are_one_system(worker, party, other)
+    is_cluster_node = party_host in protected.peers or protected.address_group_id(party_host) < 0
+    return is_cluster_node or _are_same_carrier_or_pbx(worker, party_host, other_host)
 
 
-def _dials(request_uri: bytes, contact: bytes, number: bytes) -> bool:
+def _dials_new_number(request_uri: bytes, contact: bytes, number: bytes) -> bool:
     """Return True if an in-dialog Request-URI dials a new phone number.
 
     A number is new if it is neither `number` nor the one in `contact`. This matters because some
@@ -380,7 +401,7 @@ def own_request_may_reach(
     """Return True if the server's own in-dialog request may go to `address`; log a denial."""
     if not is_protected_address(worker, address):
         return True
-    if not record.source or (to_caller and record.flags & CALLER_CERTIFIED):
+    if not record.source or (to_caller and record.flags & CALLER_TLS_VERIFIED):
         return True  # OpenSIPS records no source
     seen_at = record.source if to_caller else leg.destination
     allowed = _party_may_reach(worker, seen_at, address, method)

@@ -10,7 +10,7 @@ from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
 
 cdef class TollFraudGuard(Feature):
-    cdef ProtectedAddresses protected
+    cdef ProtectedAddresses protected_addresses
     cdef object record_wait
     cpdef object on_in_dialog_request(self, Relay relay, object policy)
     @cython.locals(received=ServerRequest)

@@ -22,7 +22,7 @@ from proxy.features.toll_fraud.destinations import (
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.toll_fraud.refer import identify_refer_sender, reject_refer_if_unauthorized
 from proxy.features.toll_fraud.unreplicated import drop_until_retransmitted, needs_record_from_peer
-from proxy.registrar.layout import UNROUTED
+from proxy.registrar.layout import PROVENANCE_UNSIGNED_ROUTE
 from proxy.registrar.lookup import Target
 from proxy.sip.address import Address
 from proxy.sip.message import Message
@@ -36,7 +36,7 @@ class TollFraudGuard(Feature):
     """
 
     def __init__(self, protected: ProtectedAddresses) -> None:
-        self.protected = protected
+        self.protected_addresses = protected
         self.record_wait = RecordWait()
 
     def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
@@ -59,7 +59,7 @@ class TollFraudGuard(Feature):
         if relay.referred_uri:
             mark_target_as_referred(relay, target)
         elif not own_route and len(relay.message.to_tag) > 0:
-            target.provenance = UNROUTED
+            target.provenance = PROVENANCE_UNSIGNED_ROUTE
 
     def check_destination(
         self, relay: Relay, target: Target, address: Address, by_dns: bool
@@ -68,7 +68,7 @@ class TollFraudGuard(Feature):
 
         An address from DNS is always examined, because the host name may be that of a gateway.
         """
-        protected, identity = self.protected, relay.worker.identity
+        protected, identity = self.protected_addresses, relay.worker.identity
         is_suspect = target.provenance != 0 and (by_dns or protected.contains(identity, address))
         if is_suspect and not is_destination_allowed(relay, target, address):
             return denial_status(target)

@@ -135,7 +135,7 @@ def local_aor(worker: WorkerContext, uri: bytes) -> bytes:
         return b""
 
 
-def are_in_same_tenant(worker: WorkerContext, one: bytes, other: bytes) -> bool:
+def are_in_same_tenant(worker: WorkerContext, aor: bytes, other_aor: bytes) -> bool:
     """Return True if two AoRs are in the same domain, or domains do not separate users."""
-    same = one.rpartition(b"@")[2] == other.rpartition(b"@")[2]
+    same = aor.rpartition(b"@")[2] == other_aor.rpartition(b"@")[2]
     return same or not worker.registrar.rules.domains.has_separate_users

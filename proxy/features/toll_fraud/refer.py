@@ -1,8 +1,8 @@
-"""The rules for the sender of a REFER when `[auth]` is enabled.
+"""The rules for who may send a REFER when `[auth]` is enabled.
 
-A phone follows a REFER with its owner's credentials, and a gateway at the provider's expense. So
-the sender must be a gateway, a trusted address or a local user, and a user may send one to the
-phones of the same domain only.
+A REFER costs its receiver money: a phone places the new call with its owner's credentials, and a
+gateway bills it to the provider. So the sender must be a gateway, a trusted address or a local
+user, and a user may send a REFER only to phones of the same domain.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from proxy.dialog.bridge import read_transfer_state
 from proxy.dialog.rejection_sources import FORBIDDEN_REFER
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.sender import authenticate
-from proxy.features.home_nodes.forwarding import TRACKED_ELSEWHERE
+from proxy.features.home_nodes.forwarding import UNMATCHED_DIALOG_ID
 from proxy.features.toll_fraud.destinations import is_dialog_record_missing, is_trusted_source
 from proxy.features.toll_fraud.parties import (
     DialogParty,
@@ -28,7 +28,7 @@ from proxy.features.toll_fraud.reporting import report_denial
 from proxy.limits.counters import FORBIDDEN_REFERS
 from proxy.registrar.lookup import Target
 
-FORBIDDEN: Final = 403
+STATUS_FORBIDDEN: Final = 403
 UNKNOWN_SENDER: Final = b"the sender is neither a local user nor trusted"
 UNKNOWN_DIALOG: Final = b"the dialog is not known"
 OTHER_DOMAIN: Final = b"the recipient belongs to another domain"
@@ -45,19 +45,24 @@ async def identify_refer_sender(
     relay: Relay = request.relaying
     if not is_refer_sender_exempt(relay) and not _is_checked_by_peer(relay):
         dialog = request.dialog
-        plan = None if dialog is None else read_transfer_state(dialog.encoded_record)
+        transfer_state = None if dialog is None else read_transfer_state(dialog.encoded_record)
         parties = _tracked_parties(relay)
-        if plan is not None and plan.refer == request.message.data:  # accepted by a dead worker
-            relay.account = b"@".join(plan.billed_user.split(b"\0")[::2])
+        if (
+            transfer_state is not None and transfer_state.refer == request.message.data
+        ):  # accepted by a dead worker
+            relay.account = b"@".join(transfer_state.billed_user.split(b"\0")[::2])
         elif parties is not None and _is_sent_by_user(relay, parties[0]):
             relay.account = parties[0].aor
-        elif request.is_from_us and await authenticate(request, own=False) is None:
+        elif request.is_from_us and await authenticate(request, must_own_uri=False) is None:
             return
     await policy(request)
 
 
 def _is_sent_by_user(relay: Relay, sender: DialogParty) -> bool:
-    """Return True if a request comes from the local user that its tags name as the sender."""
+    """Return True if an in-dialog request really comes from the local user `sender`.
+
+    `sender` is the party of the dialog that the request's From and To tags identify as its sender.
+    """
     has_direction = relay.message.from_tag != relay.message.to_tag  # a callee can copy the tag
     return (
         has_direction and bool(sender.aor) and sender.host == canonical_address_host(relay.source)
@@ -69,7 +74,7 @@ def _is_checked_by_peer(relay: Relay) -> bool:
 
     That node tracks the dialog, and the request has passed it or will pass it.
     """
-    if relay.did != TRACKED_ELSEWHERE:
+    if relay.did != UNMATCHED_DIALOG_ID:
         return False
     return (
         not relay.from_caller
@@ -123,8 +128,8 @@ def reject_refer_if_unauthorized(request: ProxyRequest, targets: list[Target] | 
         reject_refer(request, objection)
 
 
-def reject_refer(request: ProxyRequest, objection: bytes) -> None:
+def reject_refer(request: ProxyRequest, reason: bytes) -> None:
     """Respond 403 to a REFER, and log and count it."""
     request.worker.counters.add(FORBIDDEN_REFERS, 1)
-    report_denial(request.relaying, FORBIDDEN_REFER, FORBIDDEN, objection)
-    request.reject(FORBIDDEN)
+    report_denial(request.relaying, FORBIDDEN_REFER, STATUS_FORBIDDEN, reason)
+    request.reject(STATUS_FORBIDDEN)

@@ -8,7 +8,7 @@ from proxy.shm.history import MAX_TEXT_BYTES, EventKind, HistoryEvent
 
 
 def report_denial(
-    relay: Relay, refuser: bytes, status: int, detail: bytes, owner: bytes = b""
+    relay: Relay, event_name: bytes, status: int, detail: bytes, owner: bytes = b""
 ) -> None:
     """Log a request that toll fraud protection has denied, and add it to the event history.
 
@@ -17,7 +17,7 @@ def report_denial(
     """
     worker, message = relay.worker, relay.message
     worker.log.warning(
-        refuser.decode(),
+        event_name.decode(),
         source=relay.source.host,
         method=message.method,
         call_id=message.call_id,
@@ -32,7 +32,7 @@ def report_denial(
             owner or user_at_host(message.to_uri),
             relay.source.hostport,
             message.call_id,
-            refuser,
+            event_name,
             detail[:MAX_TEXT_BYTES],
             code=status,
         )

@@ -8,7 +8,7 @@ from proxy.core.signing.signer cimport Signer
 from proxy.sip.grammar cimport slice_bytes, contains_text
 from proxy.sip.message cimport Message, parse
 
-cdef bytes TAG_PREFIX, TAG_CONTEXT
+cdef bytes TAG_PREFIX, TAG_ENCRYPTION_CONTEXT
 cdef int CALL_ID, CSEQ, FROM, REPLACES, TAG_BYTES, TO
 
 
@@ -22,17 +22,17 @@ cpdef DecodedB2buaTag decode_b2bua_tag(Signer signer, bytes tag)
 @cython.locals(party=DecodedB2buaTag)
 cpdef bytes internal_tag(Signer signer, bytes tag)
 @cython.locals(did=bytes, name=bytes, made=bytes)
-cpdef bytes external_tag(Signer signer, TopologyHidingState hidden, bytes side, bytes tag)
+cpdef bytes external_tag(Signer signer, TopologyHidingState hiding_state, bytes side, bytes tag)
 @cython.locals(changes=dict, caller=bytes)
 cpdef dict external_id_changes(
-    Signer signer, TopologyHidingState hidden, bint to_callee, Message message
+    Signer signer, TopologyHidingState hiding_state, bint to_callee, Message message
 )
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
 cpdef dict _b2bua_id_changes(
-    Signer signer, TopologyHidingState hidden, bint to_callee, Message message
+    Signer signer, TopologyHidingState hiding_state, bint to_callee, Message message
 )
 @cython.locals(ways=bytes)
-cpdef bytes encode_id_translation(TopologyHidingState hidden, bint to_callee)
+cpdef bytes encode_id_translation(TopologyHidingState hiding_state, bint to_callee)
 @cython.locals(changes=dict, header=int, tag=bytes, shift="long long")
 cpdef dict internal_id_changes(Signer signer, Message message, bytes translation)
 @cython.locals(changes=dict, header=int, tag=bytes)
@@ -40,4 +40,4 @@ cpdef Message internalize_response(Signer signer, Message response)
 @cython.locals(at="int *", index=int)
 cpdef dict header_changes_for_tag(Message message, int header, bytes tag)
 @cython.locals(changes=dict, index=int)
-cpdef dict cseq_shift_changes(Message message, long long by)
+cpdef dict cseq_shift_changes(Message message, long long shift)

@@ -25,7 +25,7 @@ from proxy.dialog.topology_hiding import (
 )
 from proxy.errors import BadMessage
 from proxy.features.topology_hiding.call_ids import external_call_id, internal_call_id
-from proxy.features.topology_hiding.external_headers import Changes, rewrite_message
+from proxy.features.topology_hiding.external_headers import HeaderLineChanges, rewrite_message
 from proxy.limits.bounds import TAG_BYTES
 from proxy.sip.header_ids import CALL_ID, CSEQ, FROM, REPLACES, TO
 from proxy.sip.message import Message, parse
@@ -41,7 +41,7 @@ if not cython.compiled:
 
 PREFIX = b"B2B"  # as in OpenSIPS' b2b modules
 TAG_PREFIX = PREFIX + b"."
-TAG_CONTEXT = b"a tag"  # encryption context; differs from any Call-ID
+TAG_ENCRYPTION_CONTEXT = b"a tag"  # encryption context; differs from any Call-ID
 TRANSLATE_CALL_ID = b"c"  # translation flag: the Call-ID is replaced
 TRANSLATE_TAGS = b"t"  # translation flag: the other party's tag is replaced
 TAG_PARAM = re.compile(rb"(?i)(;\s*tag\s*=\s*)[^;\s]*")
@@ -61,7 +61,7 @@ def decode_b2bua_tag(signer: Signer, tag: bytes) -> DecodedB2buaTag | None:
     """Decrypt a B2BUA tag; return None if this server did not generate it."""
     if not tag.startswith(TAG_PREFIX):
         return None
-    texts = decrypt_token(signer, TAG_CONTEXT, tag[len(TAG_PREFIX) :])
+    texts = decrypt_token(signer, TAG_ENCRYPTION_CONTEXT, tag[len(TAG_PREFIX) :])
     return DecodedB2buaTag(*texts) if texts else None
 
 
@@ -71,15 +71,17 @@ def internal_tag(signer: Signer, tag: bytes) -> bytes:
     return tag if party is None else party.tag
 
 
-def external_tag(signer: Signer, hidden: TopologyHidingState, side: bytes, tag: bytes) -> bytes:
+def external_tag(
+    signer: Signer, hiding_state: TopologyHidingState, side: bytes, tag: bytes
+) -> bytes:
     """Return the From or To tag that the other party sees in place of `tag` of party `side`."""
-    if not hidden.is_b2bua or not tag:
+    if not hiding_state.is_b2bua or not tag:
         return tag
-    did = hidden.dialog_id()
+    did = hiding_state.dialog_id()
     name = side + b"\0" + did + b"\0" + tag
     made = signer.external_id_cache.get(name)
     if made is None:
-        made = TAG_PREFIX + encrypt_token(signer, TAG_CONTEXT, [side, did, tag])
+        made = TAG_PREFIX + encrypt_token(signer, TAG_ENCRYPTION_CONTEXT, [side, did, tag])
         if len(made) > TAG_BYTES:
             raise BadMessage("Tag too long for B2BUA mode")
         put_in_bounded_cache(signer.external_id_cache, name, made)
@@ -90,29 +92,31 @@ def external_tag(signer: Signer, hidden: TopologyHidingState, side: bytes, tag: 
 
 
 def external_id_changes(
-    signer: Signer, hidden: TopologyHidingState, to_callee: bool, message: Message
-) -> Changes:
+    signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, message: Message
+) -> HeaderLineChanges:
     """Return the Call-ID, tag and CSeq changes that hide one party from the other."""
-    changes: Changes = {}
-    if to_callee and hidden.call_id_prefix:
+    changes: HeaderLineChanges = {}
+    if to_callee and hiding_state.call_id_prefix:
         caller = message.from_tag if message.is_request else message.to_tag
-        shown = external_call_id(signer, hidden.call_id_prefix, message.call_id, caller)
+        shown = external_call_id(signer, hiding_state.call_id_prefix, message.call_id, caller)
         changes[message.first_header_index(CALL_ID)] = shown
-    if hidden.is_b2bua:
-        changes |= _b2bua_id_changes(signer, hidden, to_callee, message)
+    if hiding_state.is_b2bua:
+        changes |= _b2bua_id_changes(signer, hiding_state, to_callee, message)
     return changes
 
 
 def _b2bua_id_changes(
-    signer: Signer, hidden: TopologyHidingState, to_callee: bool, message: Message
-) -> Changes:
+    signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, message: Message
+) -> HeaderLineChanges:
     """Return the tag and CSeq changes for B2BUA mode; none in other modes."""
-    if not hidden.is_b2bua:
+    if not hiding_state.is_b2bua:
         return {}
     speaker = TO_CALLER if to_callee else TO_CALLEE
     header, tag = (FROM, message.from_tag) if message.is_request else (TO, message.to_tag)
-    changes = header_changes_for_tag(message, header, external_tag(signer, hidden, speaker, tag))
-    shift = hidden.cseq_offset(to_callee) if message.is_request else 0
+    changes = header_changes_for_tag(
+        message, header, external_tag(signer, hiding_state, speaker, tag)
+    )
+    shift = hiding_state.cseq_offset(to_callee) if message.is_request else 0
     if shift > message.cseq:  # below the sender's first CSeq: out of order (RFC 3261 §12.2.2)
         raise BadMessage("CSeq: lower than before", 500)
     return changes | (cseq_shift_changes(message, -shift) if shift else {})
@@ -125,28 +129,28 @@ def externalize_request(
 
     These differ from the dialog record's only in B2BUA mode; otherwise the request is unchanged.
     """
-    hidden = hiding_state_of_leg(record, callee) if record.topology_hiding else None
-    if hidden is None or not hidden.is_b2bua:
+    hiding_state = hiding_state_of_leg(record, callee) if record.topology_hiding else None
+    if hiding_state is None or not hiding_state.is_b2bua:
         return request
     message = parse(request)
-    return rewrite_message(message, _b2bua_id_changes(signer, hidden, not to_caller, message))
+    return rewrite_message(message, _b2bua_id_changes(signer, hiding_state, not to_caller, message))
 
 
-def encode_id_translation(hidden: TopologyHidingState, to_callee: bool) -> bytes:
+def encode_id_translation(hiding_state: TopologyHidingState, to_callee: bool) -> bytes:
     """Encode how topology hiding changes a request's Call-ID, tag and CSeq.
 
     The result holds flags and the CSeq offset. `internal_id_changes` uses it to undo the changes in
     a received message.
     """
-    ways: bytes = TRANSLATE_CALL_ID if to_callee and hidden.call_id_prefix else b""
-    if hidden.is_b2bua:
-        ways += TRANSLATE_TAGS + b"%d" % hidden.cseq_offset(to_callee)
+    ways: bytes = TRANSLATE_CALL_ID if to_callee and hiding_state.call_id_prefix else b""
+    if hiding_state.is_b2bua:
+        ways += TRANSLATE_TAGS + b"%d" % hiding_state.cseq_offset(to_callee)
     return ways
 
 
-def internal_id_changes(signer: Signer, message: Message, translation: bytes) -> Changes:
+def internal_id_changes(signer: Signer, message: Message, translation: bytes) -> HeaderLineChanges:
     """Return the changes that restore the internal Call-ID, tag and CSeq of a received message."""
-    changes: Changes = {}
+    changes: HeaderLineChanges = {}
     if not translation:
         return changes
     if contains_text(translation, TRANSLATE_TAGS):
@@ -160,14 +164,14 @@ def internal_id_changes(signer: Signer, message: Message, translation: bytes) ->
 
 def internalize_response(signer: Signer, response: Message) -> Message:
     """Restore the internal tags in a response to a server-generated request."""
-    changes: Changes = {}
+    changes: HeaderLineChanges = {}
     for header, tag in ((FROM, response.from_tag), (TO, response.to_tag)):
         if tag.startswith(TAG_PREFIX):
             changes |= header_changes_for_tag(response, header, internal_tag(signer, tag))
     return parse(rewrite_message(response, changes)) if changes else response
 
 
-def header_changes_for_tag(message: Message, header: int, tag: bytes) -> Changes:
+def header_changes_for_tag(message: Message, header: int, tag: bytes) -> HeaderLineChanges:
     """Return the change that sets the tag of a message's From or To header."""
     index = message.first_header_index(header)
     at = message.from_at
@@ -184,14 +188,14 @@ def _with_tag(value: bytes, tag: bytes) -> bytes:
     return value[:params] + TAG_PARAM.sub(lambda found: found[1] + tag, value[params:])
 
 
-def cseq_shift_changes(message: Message, by: int) -> Changes:
-    """Return the changes that add `by` to the CSeq and to references to it, such as RAck."""
+def cseq_shift_changes(message: Message, shift: int) -> HeaderLineChanges:
+    """Return the changes that add `shift` to the CSeq and to references to it, such as RAck."""
     method = message.method if message.is_request else message.cseq_method
-    changes: Changes = {
-        message.first_header_index(CSEQ): b"%d %b" % (message.cseq + by, method.encode())
+    changes: HeaderLineChanges = {
+        message.first_header_index(CSEQ): b"%d %b" % (message.cseq + shift, method.encode())
     }
     if message.is_request and method in SAME_DIRECTION_METHODS:
-        changes |= shift_cseq_references(message, partial(add, by))
+        changes |= shift_cseq_references(message, partial(add, shift))
     return changes
 
 
@@ -213,14 +217,14 @@ def parse_internal_replaces(signer: Signer, replaces: bytes) -> tuple[bytes, byt
 
 
 def external_dialog_ref(
-    signer: Signer, hidden: TopologyHidingState, to_callee: bool, value: bytes
+    signer: Signer, hiding_state: TopologyHidingState, to_callee: bool, value: bytes
 ) -> bytes:
     """Translate a Replaces, Join or Target-Dialog value to the identifiers one party sees."""
     speaker = TO_CALLER if to_callee else TO_CALLEE
 
     def show(found: re.Match[bytes]) -> bytes:
         is_own = found[1].lower() in RECEIVER_TAG_NAMES
-        tag = found[3] if is_own else external_tag(signer, hidden, speaker, found[3])
+        tag = found[3] if is_own else external_tag(signer, hiding_state, speaker, found[3])
         return found[1] + found[2] + tag
 
     call_id, semicolon, tags = value.partition(b";")
@@ -230,7 +234,7 @@ def external_dialog_ref(
             for found in DIALOG_TAG_PARAM.finditer(tags)
             if found[1].lower() not in RECEIVER_TAG_NAMES
         )
-        call_id = external_call_id(signer, hidden.call_id_prefix, call_id, next(others, b""))
+        call_id = external_call_id(signer, hiding_state.call_id_prefix, call_id, next(others, b""))
     return call_id + semicolon + DIALOG_TAG_PARAM.sub(show, tags)
 
 

@@ -5,7 +5,7 @@ from proxy.core.signing.signer cimport Signer
 from proxy.sip.grammar cimport Bytes, find_byte
 from proxy.sip.scanner cimport hash_call_id
 
-cdef bytes CALL_ID_CONTEXT, LETTERS
+cdef bytes CALL_ID_ENCRYPTION_CONTEXT, SHARD_SUFFIX_ALPHABET
 cdef int CALL_ID_BYTES, ASCII_LIMIT
 cdef unsigned int FNV_PRIME_INVERSE, FNV_PRIME, SHARDS
 

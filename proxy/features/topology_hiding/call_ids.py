@@ -21,10 +21,10 @@ from proxy.sip.scanner import hash_call_id
 if not cython.compiled:
     from proxy.sip.grammar import find_byte
 
-LETTERS = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
+SHARD_SUFFIX_ALPHABET = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789"
 FNV_PRIME_INVERSE = pow(FNV_PRIME, -1, SHARDS)
 ASCII_LIMIT = 128  # upper bound of an ASCII character
-CALL_ID_CONTEXT = b"a Call-ID"  # encryption context; differs from any real Call-ID
+CALL_ID_ENCRYPTION_CONTEXT = b"a Call-ID"  # encryption context; differs from any real Call-ID
 
 
 def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller: bytes) -> bytes:
@@ -39,7 +39,7 @@ def external_call_id(signer: Signer, prefix: bytes, call_id: bytes, caller: byte
     made = signer.external_id_cache.get(name)
     if made is None:
         texts = [call_id, b"%08x" % hash_call_id(caller)]
-        made = prefix + b"." + encrypt_token(signer, CALL_ID_CONTEXT, texts)
+        made = prefix + b"." + encrypt_token(signer, CALL_ID_ENCRYPTION_CONTEXT, texts)
         if len(made) + 3 > CALL_ID_BYTES:
             return call_id
         made += _shard_suffix(hash_call_id(made), hash_call_id(call_id))
@@ -53,13 +53,14 @@ def sibling_call_id(token: bytes, call_id: bytes) -> bytes:
 
 
 def _shard_suffix(prefix_hash: int, target_hash: int) -> bytes:
-    """Return three letters that make a masked Call-ID hash to the original's worker.
+    """Return a three-letter suffix that makes a masked Call-ID hash to the same worker as the
+    original.
 
-    `prefix_hash` is the hash of the masked Call-ID without these letters, and `target_hash` that of
-    the original.
+    `prefix_hash` is the hash of the masked Call-ID without the suffix, and `target_hash` is the
+    hash of the original Call-ID.
     """
-    letters = LETTERS
-    count = len(LETTERS)
+    letters = SHARD_SUFFIX_ALPHABET
+    count = len(SHARD_SUFFIX_ALPHABET)
     # required hash state before the last multiplication
     before_last = target_hash % SHARDS * FNV_PRIME_INVERSE % SHARDS
     for i in range(count):
@@ -74,5 +75,7 @@ def _shard_suffix(prefix_hash: int, target_hash: int) -> bytes:
 def internal_call_id(signer: Signer, call_id: bytes) -> bytes:
     """Return the original of a masked Call-ID; any other Call-ID is returned unchanged."""
     at = call_id.rfind(b".")
-    texts = decrypt_token(signer, CALL_ID_CONTEXT, call_id[at + 1 : -3]) if at >= 0 else []
+    texts = (
+        decrypt_token(signer, CALL_ID_ENCRYPTION_CONTEXT, call_id[at + 1 : -3]) if at >= 0 else []
+    )
     return texts[0] if texts else call_id

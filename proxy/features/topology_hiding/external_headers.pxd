@@ -8,17 +8,18 @@ from proxy.sip.headers cimport contact_uri
 from proxy.sip.message cimport Message
 
 cdef int CONTACT
-cdef BytesBuilder _draft
+cdef BytesBuilder _message_buffer
 
 @cython.locals(info=bytes)
-cpdef bytes _external_contact(Signer signer, TopologyHidingState hidden, bytes side, bytes contact)
+cpdef bytes _external_contact(Signer signer, TopologyHidingState hiding_state, bytes side,
+    bytes contact)
 @cython.locals(changes=dict, contact=bytes, index=int)
 cpdef dict external_contact_changes(
-    Signer signer, TopologyHidingState hidden, bytes side, Message message
+    Signer signer, TopologyHidingState hiding_state, bytes side, Message message
 )
 @cython.locals(data=bytes, draft=BytesBuilder, at=int, index=int, last=int, line=int,
                changed=bytes)
 cpdef bytes rewrite_message(Message message, dict changes, bytes lines=*, bytes request_uri=*)
-cpdef remove_header_lines(dict changes, Message message, int first)
+cpdef remove_header_lines(dict changes, Message message, int first_line)
 @cython.locals(index=int, found=list)
 cpdef list header_line_indexes(Message message, int header)

@@ -13,56 +13,62 @@ from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message
 
 CALL_ID_PREFIX = b"th"
-IS_WORD = re.compile(rb"[\w.!%*+`'~-]{0,32}").fullmatch  # a token (RFC 3261 §25.1) or empty
-NO_CALL_CONTEXT = b""  # not bound to a Call-ID: another call may use such a Contact
-_draft = BytesBuilder()
+is_token_or_empty = re.compile(
+    rb"[\w.!%*+`'~-]{0,32}"
+).fullmatch  # a token (RFC 3261 §25.1) or empty
+EMPTY_ENCRYPTION_CONTEXT = b""  # not bound to a Call-ID: another call may use such a Contact
+_message_buffer = BytesBuilder()
 
-Changes = dict[int, bytes | None]  # new header values by line index; None removes the line
+HeaderLineChanges = dict[
+    int, bytes | None
+]  # new header values by line index; None removes the line
 
 
 def _external_contact(
-    signer: Signer, hidden: TopologyHidingState, side: bytes, contact: bytes
+    signer: Signer, hiding_state: TopologyHidingState, side: bytes, contact: bytes
 ) -> bytes:
     """Return the Contact with this server's address that replaces a party's real `contact`.
 
     `side` says whether that party is the caller or the callee. Without dialog tracking, the real
     Contact travels encrypted in a URI parameter.
     """
-    if hidden.is_tracked:
-        return build_hiding_contact(hidden, side, contact)
+    if hiding_state.is_tracked:
+        return build_hiding_contact(hiding_state, side, contact)
     info = b";thinfo=" + encrypt_token(
-        signer, NO_CALL_CONTEXT, [side, contact, *hidden.to_fields()], True
+        signer, EMPTY_ENCRYPTION_CONTEXT, [side, contact, *hiding_state.to_fields()], True
     )
-    return build_hiding_contact(hidden, side, contact, info)
+    return build_hiding_contact(hiding_state, side, contact, info)
 
 
 def external_contact_changes(
-    signer: Signer, hidden: TopologyHidingState, side: bytes, message: Message
-) -> Changes:
+    signer: Signer, hiding_state: TopologyHidingState, side: bytes, message: Message
+) -> HeaderLineChanges:
     """Return the header changes that replace a message's Contacts with this server's.
 
     If the dialog has no Route entry of this server, the Contacts are removed instead.
     """
-    changes: Changes = {}
+    changes: HeaderLineChanges = {}
     index = message.first_header_index(CONTACT)
     while index >= 0:
         contact = contact_uri(message.value(index))
         changes[index] = (
-            _external_contact(signer, hidden, side, contact) if hidden.own_routes else None
+            _external_contact(signer, hiding_state, side, contact)
+            if hiding_state.own_routes
+            else None
         )
         index = message.next_header_index(index)
     return changes
 
 
 def rewrite_message(
-    message: Message, changes: Changes, lines: bytes = b"", request_uri: bytes = b""
+    message: Message, changes: HeaderLineChanges, lines: bytes = b"", request_uri: bytes = b""
 ) -> bytes:
     """Return a message's bytes with `changes` applied and the header `lines` appended.
 
     `request_uri`, if given, replaces that of a request.
     """
     data = message.data
-    draft = _draft
+    draft = _message_buffer
     draft.reset()
     at = message.start
     if request_uri:
@@ -91,11 +97,14 @@ def rewrite_message(
     return draft.to_bytes()
 
 
-def remove_header_lines(changes: Changes, message: Message, first: int) -> None:
-    """Add the removal of line `first` and of all later lines of its header; none if it is -1."""
-    while first >= 0:
-        changes[first] = None
-        first = message.next_header_index(first)
+def remove_header_lines(changes: HeaderLineChanges, message: Message, first_line: int) -> None:
+    """Add entries to `changes` that remove all lines of one header from a message.
+
+    `first_line` is the index of the header's first line, or -1 if the message has no such header.
+    """
+    while first_line >= 0:
+        changes[first_line] = None
+        first_line = message.next_header_index(first_line)
 
 
 def header_line_indexes(message: Message, header: int) -> list[int]:

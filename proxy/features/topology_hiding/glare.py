@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from proxy.dialog.dialog import Dialog
 
 Relay = Any  # avoids a circular import
-RETRY_AFTER: Final = b"Retry-After: 5\r\n"  # §14.2 asks for up to ten seconds
+RETRY_AFTER_HEADER: Final = b"Retry-After: 5\r\n"  # §14.2 asks for up to ten seconds
 
 
 def reply_locally_if_needed(relay: Relay, dialog: Dialog) -> None:
@@ -46,7 +46,7 @@ def _check_reinvite_glare(relay: Relay, dialog: Dialog) -> None:
     if other is not None and other is not own and other.state < TransactionState.COMPLETED:
         status = 500 if other.user.relaying.from_caller == relay.from_caller else 491
         raise RequestRejected(
-            reason_phrase(status).decode(), status, RETRY_AFTER if status == 500 else b""
+            reason_phrase(status).decode(), status, RETRY_AFTER_HEADER if status == 500 else b""
         )
     if own is not None:
         layer.timers.start(worker.now, 0.0, own.user, 0)

@@ -20,7 +20,8 @@ from proxy.sip.message cimport Message, parse
 
 cdef int AT_FLAGS, AT_LEGS, HEADER_BYTES, HAS_BRIDGE_STATE, RECORD_ROUTE, VIA
 
-@cython.locals(hidden=TopologyHidingState, there=TopologyHidingState, message=Message, came=Message,
+@cython.locals(hiding_state=TopologyHidingState, there=TopologyHidingState, message=Message,
+               came=Message,
                dialog=Dialog,
                signer=Signer, from_caller=bint, to_callee=bint, side=bytes, kind=bytes, top=int,
                changes=dict, below=bytes, asker=bytes, asked=bytes, secret=bytes, lines=bytes,
@@ -28,8 +29,8 @@ cdef int AT_FLAGS, AT_LEGS, HEADER_BYTES, HAS_BRIDGE_STATE, RECORD_ROUTE, VIA
 cpdef bytes build_hidden_request(
     Relay relay, Target target, bytes branch, int listener, int breadth
 )
-cdef TopologyHidingState _outgoing_leg_hiding(Dialog dialog, TopologyHidingState hidden)
+cdef TopologyHidingState _outgoing_leg_hiding(Dialog dialog, TopologyHidingState hiding_state)
 @cython.locals(routes=list, flags=bytes, own=int, ours=bytes, to_caller=bytes, cseq="long long")
 cdef TopologyHidingState _hiding_from_request(
-    Message request, TopologyHidingState hidden, Relay relay
+    Message request, TopologyHidingState hiding_state, Relay relay
 )

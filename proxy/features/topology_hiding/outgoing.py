@@ -27,7 +27,7 @@ from proxy.dialog.topology_hiding import (
 )
 from proxy.features.topology_hiding.b2bua_tags import encode_id_translation, external_id_changes
 from proxy.features.topology_hiding.external_headers import (
-    Changes,
+    HeaderLineChanges,
     external_contact_changes,
     remove_header_lines,
     rewrite_message,
@@ -61,43 +61,49 @@ def build_hidden_request(
 
     The removed data is encrypted into our Via and comes back in the response.
     """
-    hidden = relay.hiding
-    assert hidden is not None
+    hiding_state = relay.hiding
+    assert hiding_state is not None
     relay.hiding = None
     try:
         message = parse(relay.build_branch_request(target, branch, listener, breadth))
     finally:
-        relay.hiding = hidden
+        relay.hiding = hiding_state
     signer, came, dialog = relay.worker.signer, relay.message, relay.dialog
     from_caller = relay.from_caller
     side = TO_CALLER if from_caller else TO_CALLEE  # the direction of its responses
     kind = side
     if not message.to_tag and message.method != "CANCEL":
         kind = INITIAL_REQUEST
-        hidden = _hiding_from_request(message, hidden, relay)
-    elif not from_caller and not hidden.routes_to_callee and not hidden.is_tracked:
+        hiding_state = _hiding_from_request(message, hiding_state, relay)
+    elif not from_caller and not hiding_state.routes_to_callee and not hiding_state.is_tracked:
         back = _route_back_to_callee(came, relay.source)
-        hidden = TopologyHidingState(
-            hidden.flags, hidden.call_id_prefix, hidden.own_routes, hidden.routes_to_caller, back
+        hiding_state = TopologyHidingState(
+            hiding_state.flags,
+            hiding_state.call_id_prefix,
+            hiding_state.own_routes,
+            hiding_state.routes_to_caller,
+            back,
         )
     top = message.first_header_index(VIA)
-    changes: Changes = {}
+    changes: HeaderLineChanges = {}
     remove_header_lines(changes, message, message.next_header_index(top))
     remove_header_lines(changes, message, message.first_header_index(RECORD_ROUTE))
-    to_callee, there = from_caller, hidden
+    to_callee, there = from_caller, hiding_state
     if message.to_tag and dialog is not None:
-        to_callee, there = dialog.from_caller, _outgoing_leg_hiding(dialog, hidden)
+        to_callee, there = dialog.from_caller, _outgoing_leg_hiding(dialog, hiding_state)
     if message.method != "ACK":  # an ACK gets no response
         below = b", ".join(message.headers(VIA)[1:])
-        asker = _sender_target(relay) if hidden.is_tracked and kind != INITIAL_REQUEST else b""
-        timer = parse_session_timer(came, b"uas") if hidden.has_timers else None
+        asker = (
+            _sender_target(relay) if hiding_state.is_tracked and kind != INITIAL_REQUEST else b""
+        )
+        timer = parse_session_timer(came, b"uas") if hiding_state.has_timers else None
         asked = b"" if timer is None else timer.encode()
         texts = [
             kind + encode_id_translation(there, to_callee),
             below,
             asker,
             asked,
-            *hidden.to_fields(),
+            *hiding_state.to_fields(),
         ]
         secret = encrypt_token(signer, message.branch, texts, True)
         changes[top] = message.value(top) + b";th=" + secret
@@ -107,13 +113,13 @@ def build_hidden_request(
         signer, there, TO_CALLER if to_callee else TO_CALLEE, message
     )
     lines = b""
-    if (hidden.has_timers or there.has_timers) and message.method in REFRESH_METHODS:
+    if (hiding_state.has_timers or there.has_timers) and message.method in REFRESH_METHODS:
         timed, lines = session_timer_request_changes(message, dialog, there, to_callee)
         changes |= timed
     return rewrite_message(message, changes, lines)
 
 
-def _outgoing_leg_hiding(dialog: Dialog, hidden: TopologyHidingState) -> TopologyHidingState:
+def _outgoing_leg_hiding(dialog: Dialog, hiding_state: TopologyHidingState) -> TopologyHidingState:
     """Return the topology hiding state for the dialog in which a request is forwarded.
 
     After a transfer, that is another dialog than the one in which the request arrived.
@@ -122,26 +128,26 @@ def _outgoing_leg_hiding(dialog: Dialog, hidden: TopologyHidingState) -> Topolog
         not get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE
         or dialog.callee_leg_offset < 0
     ):
-        return hidden
+        return hiding_state
     return read_hiding_state(
         dialog.encoded_record, dialog.callee_leg_offset
-    ) or hiding_state_for_bridge(hidden)
+    ) or hiding_state_for_bridge(hiding_state)
 
 
 def _hiding_from_request(
-    request: Message, hidden: TopologyHidingState, relay: Relay
+    request: Message, hiding_state: TopologyHidingState, relay: Relay
 ) -> TopologyHidingState:
     """Build the hiding state from an initial request that has our Record-Route on top."""
-    routes, flags = request.values(RECORD_ROUTE), hidden.flags
+    routes, flags = request.values(RECORD_ROUTE), hiding_state.flags
     own = 2 if routes and contains_text(routes[0], b";r2=on") else 1
     if relay.dialog is not None:
         flags += FLAG_TRACKED
-        if hidden.is_b2bua:
+        if hiding_state.is_b2bua:
             cseq = relay.message.cseq  # signed when compiled, because it may be 0
             flags += b"%d" % (cseq - 1)
     ours, to_caller = b", ".join(routes[:own]), b", ".join(routes[own:])
     return TopologyHidingState(
-        flags, hidden.call_id_prefix, ours, to_caller, hidden.routes_to_callee
+        flags, hiding_state.call_id_prefix, ours, to_caller, hiding_state.routes_to_callee
     )
 
 

@@ -38,13 +38,15 @@ def find_referenced_dialog(worker: Any, request: Message, did: bytes) -> Dialog 
 
 
 def dialog_ref_changes(
-    signer: Signer, request: Message, hidden: TopologyHidingState, to_callee: bool
+    signer: Signer, request: Message, hiding_state: TopologyHidingState, to_callee: bool
 ) -> dict[int, bytes | None]:
     """Return the changes that translate a request's dialog references for its receiver."""
     changes: dict[int, bytes | None] = {}
     for index in _dialog_ref_lines(request):
         written = request.value(index)
-        shown = external_dialog_ref(signer, hidden, to_callee, internal_dialog_ref(signer, written))
+        shown = external_dialog_ref(
+            signer, hiding_state, to_callee, internal_dialog_ref(signer, written)
+        )
         if shown != written:
             changes[index] = shown
     return changes
@@ -65,9 +67,9 @@ def translate_replaces(worker: Any, request: Message) -> Message | None:
         dialog = worker.dialogs.get_dialog(dialog_key(call_id, caller))
         record = None if dialog is None else dialog.record()
         leg = None if record is None else record.find_callee(callee)
-        hidden = None if record is None or leg is None else hiding_state_of_leg(record, leg)
-        if hidden is not None:
-            shown = external_dialog_ref(worker.signer, hidden, callee == own, meant)
+        hiding_state = None if record is None or leg is None else hiding_state_of_leg(record, leg)
+        if hiding_state is not None:
+            shown = external_dialog_ref(worker.signer, hiding_state, callee == own, meant)
     return None if shown == written else parse(rewrite_message(request, {index: shown}))
 
 

@@ -27,16 +27,16 @@ cdef int CONTACT, LEG_CONTACT, REPLACES, ROUTE
 @cython.locals(party=DecodedB2buaTag, shown=bytes, uri=Uri, ways=bytes, meant=Message,
                from_callee=bint, signer=Signer, side=bytes, did=bytes, found=tuple)
 cpdef tuple unhide_request(WorkerContext worker, Message request)
-cdef bint _is_b2bua_contact(Uri uri, TopologyHidingState hidden) except -1
-cdef Message _with_internal_ids(Signer signer, Message request, bytes ways)
+cdef bint _is_b2bua_contact(Uri uri, TopologyHidingState hiding_state) except -1
+cdef Message _with_internal_ids(Signer signer, Message request, bytes translation)
 @cython.locals(lines=bytes, within=TopologyHidingState, changes=dict)
 cdef tuple _restore_target_and_route(
-    Signer signer, Message request, bytes side, bytes contact, TopologyHidingState hidden
+    Signer signer, Message request, bytes side, bytes contact, TopologyHidingState hiding_state
 )
 cdef tuple _state_from_contact(WorkerContext worker, Uri uri)
-@cython.locals(dialog=Dialog, hidden=TopologyHidingState, is_caller=bint, payload=bytes,
+@cython.locals(dialog=Dialog, hiding_state=TopologyHidingState, is_caller=bint, payload=bytes,
                leg=Py_ssize_t,
                contact=bytes)
 cdef tuple _state_from_dialog(WorkerContext worker, Message request, bytes did, bytes side)
 @cython.locals(ours=bytes, behind=bytes)
-cdef bytes _unhidden_route(TopologyHidingState hidden, bytes side)
+cdef bytes _unhidden_route(TopologyHidingState hiding_state, bytes side)

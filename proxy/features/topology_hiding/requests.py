@@ -35,8 +35,8 @@ from proxy.features.topology_hiding.b2bua_tags import (
     to_tag_from_replaces,
 )
 from proxy.features.topology_hiding.external_headers import (
-    NO_CALL_CONTEXT,
-    Changes,
+    EMPTY_ENCRYPTION_CONTEXT,
+    HeaderLineChanges,
     remove_header_lines,
     rewrite_message,
 )
@@ -95,48 +95,48 @@ def _unhide_replaces(worker: WorkerContext, request: Message) -> tuple[Message, 
     """Translate the Replaces header of a new INVITE to the Call-ID and tags that its receiver
     knows.
 
-    Return the new INVITE paired with None, because it has no hiding state. Return only None if the
-    header needs no change.
+    Return `(translated INVITE, None)`, the form that `unhide_request` returns for a request without
+    topology hiding state. Return None if the header needs no change.
     """
     message = translate_replaces(worker, request)
     return None if message is None else (message, None)
 
 
-def _is_b2bua_contact(uri: Uri, hidden: TopologyHidingState) -> bool:
+def _is_b2bua_contact(uri: Uri, hiding_state: TopologyHidingState) -> bool:
     """Return True if a Request-URI may be the Contact that this server issues in B2BUA mode.
 
     That Contact normally has no user part. The ACK for a non-2xx is addressed to the callee
     instead.
     """
-    return not uri.user or contains_text(hidden.flags, FLAG_KEEP_USER)
+    return not uri.user or contains_text(hiding_state.flags, FLAG_KEEP_USER)
 
 
-def _with_internal_ids(signer: Signer, request: Message, ways: bytes) -> Message:
+def _with_internal_ids(signer: Signer, request: Message, translation: bytes) -> Message:
     """Return an in-dialog request with its original Call-ID, tag and CSeq restored.
 
-    `ways` describes how they were changed; see `encode_id_translation`.
+    `translation` describes how they were changed; see `encode_id_translation`.
     """
-    if not request.to_tag or not ways:
+    if not request.to_tag or not translation:
         return request
-    return parse(rewrite_message(request, internal_id_changes(signer, request, ways)))
+    return parse(rewrite_message(request, internal_id_changes(signer, request, translation)))
 
 
 def _restore_target_and_route(
-    signer: Signer, request: Message, side: bytes, contact: bytes, hidden: TopologyHidingState
+    signer: Signer, request: Message, side: bytes, contact: bytes, hiding_state: TopologyHidingState
 ) -> tuple[Message, TopologyHidingState | None]:
     """Rebuild a request with the party's real Contact as Request-URI and the full Route."""
     lines, within = b"", None
     if request.to_tag:
-        within = hidden
-        changes: Changes = {}
+        within = hiding_state
+        changes: HeaderLineChanges = {}
         remove_header_lines(changes, request, request.first_header_index(ROUTE))
         if request.method == "NOTIFY":  # its Event id is the REFER's external CSeq
             changes |= shift_cseq_references(
-                request, partial(add, hidden.cseq_offset(side == TO_CALLER))
+                request, partial(add, hiding_state.cseq_offset(side == TO_CALLER))
             )
-        lines = b"Route: " + _unhidden_route(hidden, side) + b"\r\n"
+        lines = b"Route: " + _unhidden_route(hiding_state, side) + b"\r\n"
     else:
-        changes = dialog_ref_changes(signer, request, hidden, side == TO_CALLEE)
+        changes = dialog_ref_changes(signer, request, hiding_state, side == TO_CALLEE)
     if not contact:
         raise BadMessage("Topology-hidden Contact without a target")
     return parse(rewrite_message(request, changes, lines, contact)), within
@@ -149,7 +149,7 @@ def _state_from_contact(
     text = uri.param(b"thinfo")
     if not text:
         return None
-    texts = decrypt_token(worker.signer, NO_CALL_CONTEXT, text, True)
+    texts = decrypt_token(worker.signer, EMPTY_ENCRYPTION_CONTEXT, text, True)
     if len(texts) != 2 + HIDING_FIELD_COUNT or texts[0] != uri.param(b"th"):
         return None
     return texts[1], TopologyHidingState(*texts[2:])
@@ -168,32 +168,37 @@ def _state_from_dialog(
     )
     if dialog is None or dialog.did != did:
         return None
-    hidden, is_caller = (
+    hiding_state, is_caller = (
         read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset),
         side == TO_CALLER,
     )
-    if is_caller and request.to_tag and hidden is not None and hidden.needs_callee_cseq_offset():
+    if (
+        is_caller
+        and request.to_tag
+        and hiding_state is not None
+        and hiding_state.needs_callee_cseq_offset()
+    ):
         dialog.on_in_dialog_request(request)  # server-generated requests continue from this CSeq
         dialog.update_extensions(
             partial(cseq_offset_extension_fields, leg=dialog.callee_leg_offset, number=request.cseq)
         )
-        hidden = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
+        hiding_state = read_hiding_state(dialog.encoded_record, dialog.callee_leg_offset)
     payload, leg = dialog.encoded_record, dialog.callee_leg_offset
     contact = (
         read_dialog_string(payload, CONTACT)
         if is_caller
         else read_leg_string(payload, leg, LEG_CONTACT)
     )
-    return (contact, hidden) if contact and hidden is not None else None
+    return (contact, hiding_state) if contact and hiding_state is not None else None
 
 
-def _unhidden_route(hidden: TopologyHidingState, side: bytes) -> bytes:
+def _unhidden_route(hiding_state: TopologyHidingState, side: bytes) -> bytes:
     """Return the Route value that a request to `side` would have without topology hiding."""
-    if not hidden.own_routes:
+    if not hiding_state.own_routes:
         raise BadMessage("Topology-hidden Contact without our Route")
-    ours, behind = hidden.own_routes, hidden.routes_to_caller
+    ours, behind = hiding_state.own_routes, hiding_state.routes_to_caller
     if side == TO_CALLEE:
-        behind = hidden.routes_to_callee
+        behind = hiding_state.routes_to_callee
         if contains_text(ours, b","):
             ours = b", ".join(reversed(split_commas(ours)))
     return ours + b", " + behind if behind else ours

@@ -25,17 +25,19 @@ cdef int CONTACT, RECORD_ROUTE, VIA, VIA_TOKEN_FIELDS
 
 @cython.locals(at="int *", value=bytes, texts=list)
 cdef list _decrypt_via_token(WorkerContext worker, Message response)
-@cython.locals(found=list, kind=bytes, ways=bytes, below=bytes, hidden=TopologyHidingState, top=int,
+@cython.locals(found=list, kind=bytes, ways=bytes, below=bytes, hiding_state=TopologyHidingState,
+               top=int,
                changes=dict, lines=bytes)
 cpdef Message unhide_response(WorkerContext worker, Message response)
-@cython.locals(found=list, kind=bytes, hidden=TopologyHidingState, message=Message,
+@cython.locals(found=list, kind=bytes, hiding_state=TopologyHidingState, message=Message,
                first_route=int, changes=dict, lines=bytes, side=bytes)
 cpdef bytes hide_response(WorkerContext worker, Message response, bytes datagram, Dialog dialog=*)
 @cython.locals(below=Via)
 cpdef Dialog _find_response_dialog(
-    WorkerContext worker, Message response, TopologyHidingState hidden, bint is_new
+    WorkerContext worker, Message response, TopologyHidingState hiding_state, bint is_new
 )
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t, above=list, ours=bytes, to_callee=bytes)
-cdef TopologyHidingState _with_callee_routes(TopologyHidingState hidden, list routes)
+cdef TopologyHidingState _with_callee_routes(TopologyHidingState hiding_state, list routes)
 @cython.locals(shown=bytes, call_id=bytes)
-cdef _store_hiding_state(Signer signer, Message response, TopologyHidingState hidden, Dialog dialog)
+cdef _store_hiding_state(Signer signer, Message response, TopologyHidingState hiding_state,
+    Dialog dialog)

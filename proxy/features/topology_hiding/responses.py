@@ -61,7 +61,7 @@ def unhide_response(worker: WorkerContext, response: Message) -> Message:
     found = _decrypt_via_token(worker, response)
     if found is None:
         return response
-    kind, ways, below, hidden = (
+    kind, ways, below, hiding_state = (
         found[0][:1],
         found[0][1:],
         found[1],
@@ -71,9 +71,9 @@ def unhide_response(worker: WorkerContext, response: Message) -> Message:
     changes = internal_id_changes(worker.signer, response, ways)
     changes[top] = response.value(top) + b"\r\nVia: " + below
     lines = b""
-    if kind == INITIAL_REQUEST and hidden.own_routes and response.status < 300:
-        behind = b", " + hidden.routes_to_caller if hidden.routes_to_caller else b""
-        lines = b"Record-Route: " + hidden.own_routes + behind + b"\r\n"
+    if kind == INITIAL_REQUEST and hiding_state.own_routes and response.status < 300:
+        behind = b", " + hiding_state.routes_to_caller if hiding_state.routes_to_caller else b""
+        lines = b"Record-Route: " + hiding_state.own_routes + behind + b"\r\n"
     return parse(rewrite_message(response, changes, lines))
 
 
@@ -88,26 +88,26 @@ def hide_response(
     found = _decrypt_via_token(worker, response)
     if found is None:
         return datagram
-    kind, hidden = found[0][:1], TopologyHidingState(*found[4:])
+    kind, hiding_state = found[0][:1], TopologyHidingState(*found[4:])
     message = parse(datagram)
-    changes = external_id_changes(worker.signer, hidden, kind == TO_CALLEE, message)
+    changes = external_id_changes(worker.signer, hiding_state, kind == TO_CALLEE, message)
     first_route = message.first_header_index(RECORD_ROUTE)
     remove_header_lines(changes, message, first_route)
     lines = b""
     if message.status < 300:
-        if dialog is None and hidden.is_tracked:
-            dialog = _find_response_dialog(worker, response, hidden, kind == INITIAL_REQUEST)
-        if kind == INITIAL_REQUEST and hidden.own_routes:
-            hidden = _with_callee_routes(hidden, message.values(RECORD_ROUTE))
-            if first_route >= 0 and hidden.routes_to_caller:
-                changes[first_route] = hidden.routes_to_caller
+        if dialog is None and hiding_state.is_tracked:
+            dialog = _find_response_dialog(worker, response, hiding_state, kind == INITIAL_REQUEST)
+        if kind == INITIAL_REQUEST and hiding_state.own_routes:
+            hiding_state = _with_callee_routes(hiding_state, message.values(RECORD_ROUTE))
+            if first_route >= 0 and hiding_state.routes_to_caller:
+                changes[first_route] = hiding_state.routes_to_caller
             if message.to_tag and dialog is not None:
-                _store_hiding_state(worker.signer, response, hidden, dialog)
+                _store_hiding_state(worker.signer, response, hiding_state, dialog)
         side = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
-        changes |= external_contact_changes(worker.signer, hidden, side, message)
+        changes |= external_contact_changes(worker.signer, hiding_state, side, message)
         # after a transfer, only the responder's leg may have a session timer
-        has_timers = hidden.has_timers or (
-            hidden.is_tracked and contains_text(found[0], TRANSLATE_TAGS)
+        has_timers = hiding_state.has_timers or (
+            hiding_state.is_tracked and contains_text(found[0], TRANSLATE_TAGS)
         )
         if has_timers and message.status >= 200 and message.cseq_method in REFRESH_METHODS:
             timed, lines = session_timer_2xx_changes(
@@ -118,7 +118,7 @@ def hide_response(
 
 
 def _find_response_dialog(
-    worker: WorkerContext, response: Message, hidden: TopologyHidingState, is_new: bool
+    worker: WorkerContext, response: Message, hiding_state: TopologyHidingState, is_new: bool
 ) -> Dialog | None:
     """Return the tracked dialog that a response belongs to, or None."""
     if worker.dialogs is None:
@@ -126,10 +126,10 @@ def _find_response_dialog(
     if is_new:
         below = parse_via(response.values(VIA)[1])
         found: Dialog | None = worker.dialogs.match_invite(
-            response, below.branch, hidden.dialog_id()
+            response, below.branch, hiding_state.dialog_id()
         )
     else:
-        found = worker.dialogs.match_dialog(response, hidden.dialog_id())
+        found = worker.dialogs.match_dialog(response, hiding_state.dialog_id())
         if found is None:  # the request may come from a bridged leg without hiding
             asking = worker.dialogs.match_dialog(response)
             found = (
@@ -153,46 +153,58 @@ def apply_stateless_refresh(worker: WorkerContext, response: Message) -> None:
             dialog.on_target_refresh(contact, reached, b"", b"")
 
 
-def _with_callee_routes(hidden: TopologyHidingState, routes: list[bytes]) -> TopologyHidingState:
+def _with_callee_routes(
+    hiding_state: TopologyHidingState, routes: list[bytes]
+) -> TopologyHidingState:
     """Return the hiding state with the callee's route set from a response's Record-Route."""
     if len(routes) == 1:
         return TopologyHidingState(
-            hidden.flags, hidden.call_id_prefix, routes[0], hidden.routes_to_caller, b""
+            hiding_state.flags,
+            hiding_state.call_id_prefix,
+            routes[0],
+            hiding_state.routes_to_caller,
+            b"",
         )
-    end = len(routes) - len(split_commas(hidden.routes_to_caller))
-    start = end - len(split_commas(hidden.own_routes))
+    end = len(routes) - len(split_commas(hiding_state.routes_to_caller))
+    start = end - len(split_commas(hiding_state.own_routes))
     above = routes[:start]
     above.reverse()
     ours, to_callee = b", ".join(routes[start:end]), b", ".join(above)
     return TopologyHidingState(
-        hidden.flags, hidden.call_id_prefix, ours, hidden.routes_to_caller, to_callee
+        hiding_state.flags,
+        hiding_state.call_id_prefix,
+        ours,
+        hiding_state.routes_to_caller,
+        to_callee,
     )
 
 
 def _store_hiding_state(
-    signer: Signer, response: Message, hidden: TopologyHidingState, dialog: Dialog
+    signer: Signer, response: Message, hiding_state: TopologyHidingState, dialog: Dialog
 ) -> None:
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
-    shown = external_call_id(signer, hidden.call_id_prefix, response.call_id, response.from_tag)
+    shown = external_call_id(
+        signer, hiding_state.call_id_prefix, response.call_id, response.from_tag
+    )
     call_id = b"" if shown == response.call_id else shown
-    if not stores_own_routes(dialog.encoded_record, response.to_tag, hidden):
+    if not stores_own_routes(dialog.encoded_record, response.to_tag, hiding_state):
         dialog.update_extensions(
-            partial(hiding_state_extension_fields, response.to_tag, hidden, call_id)
+            partial(hiding_state_extension_fields, response.to_tag, hiding_state, call_id)
         )
 
 
-def hide_local_response(relay: Relay, answer: bytes) -> bytes:
+def hide_local_response(relay: Relay, datagram: bytes) -> bytes:
     """Apply topology hiding to this server's own response to an in-dialog request.
 
     The response gets the Call-ID and tags that the request's sender knows.
     """
-    hidden = relay.hiding
-    if hidden is None or not hidden.call_id_prefix or not relay.message.to_tag:
-        return answer
-    message = parse(answer)
-    changes = external_id_changes(relay.worker.signer, hidden, not relay.from_caller, message)
+    hiding_state = relay.hiding
+    if hiding_state is None or not hiding_state.call_id_prefix or not relay.message.to_tag:
+        return datagram
+    message = parse(datagram)
+    changes = external_id_changes(relay.worker.signer, hiding_state, not relay.from_caller, message)
     lines = b""
     if 200 <= message.status < 300 and not message.has(CONTACT):
         side = TO_CALLEE if relay.from_caller else TO_CALLER
-        lines = b"Contact: %b\r\n" % build_hiding_contact(hidden, side, relay.request_uri)
+        lines = b"Contact: %b\r\n" % build_hiding_contact(hiding_state, side, relay.request_uri)
     return rewrite_message(message, changes, lines)

@@ -25,7 +25,7 @@ from proxy.dialog.session_timers import (
 )
 from proxy.dialog.topology_hiding import TopologyHidingState, is_b2bua_record
 from proxy.errors import RequestRejected
-from proxy.features.topology_hiding.external_headers import Changes, header_line_indexes
+from proxy.features.topology_hiding.external_headers import HeaderLineChanges, header_line_indexes
 from proxy.limits.bounds import DIALOG_SDP_BYTES
 from proxy.shm.words import get_u32
 from proxy.sip.header_ids import (
@@ -64,9 +64,9 @@ def parse_session_timer(message: Message, local_refresher: bytes) -> SessionTime
     return SessionTimer(interval, 0, way if refresher == local_refresher or not knows else b"")
 
 
-def strip_timer_headers(message: Message) -> Changes:
+def strip_timer_headers(message: Message) -> HeaderLineChanges:
     """Return the changes that remove all session timer headers and option tags."""
-    changes: Changes = {}
+    changes: HeaderLineChanges = {}
     for header in (SESSION_EXPIRES, MIN_SE):
         changes |= dict.fromkeys(header_line_indexes(message, header))
     for header in (SUPPORTED, REQUIRE):
@@ -82,13 +82,13 @@ def strip_timer_headers(message: Message) -> Changes:
 
 
 def session_timer_request_changes(
-    request: Message, dialog: Dialog | None, there: TopologyHidingState, to_callee: bool
-) -> tuple[Changes, bytes]:
+    request: Message, dialog: Dialog | None, receiver_hiding: TopologyHidingState, to_callee: bool
+) -> tuple[HeaderLineChanges, bytes]:
     """Return the header changes and new lines for a forwarded session refresh request.
 
     They replace the sender's session timer with that of the receiver's leg.
     """
-    if not there.has_timers:  # that leg has no refresher
+    if not receiver_hiding.has_timers:  # that leg has no refresher
         return strip_timer_headers(request), b""
     timers = (
         {}
@@ -154,33 +154,33 @@ def _granted_timer_headers(timer: SessionTimer) -> bytes:
 
 
 def session_timer_2xx_changes(
-    worker: Any, dialog: Dialog | None, answer: Message, asked: bytes, by_caller: bool
-) -> tuple[Changes, bytes]:
+    worker: Any, dialog: Dialog | None, response: Message, requested_timer: bytes, by_caller: bool
+) -> tuple[HeaderLineChanges, bytes]:
     """Store the session timers of both legs from a 2xx, and adapt its timer headers for forwarding.
 
-    Return the header changes and the new header lines. `asked` is the timer that the request's
-    sender asked for, as carried in this server's Via.
+    Return the header changes and the new header lines. `requested_timer` is the timer that the
+    request's sender asked for, as carried in this server's Via.
     """
     asking, answering = (
-        decode_session_timer(asked) if asked else None,
-        parse_session_timer(answer, b"uac"),
+        decode_session_timer(requested_timer) if requested_timer else None,
+        parse_session_timer(response, b"uac"),
     )
-    joint = None if dialog is None else read_bridge(dialog.encoded_record)
-    if dialog is not None and joint is None:
+    bridge = None if dialog is None else read_bridge(dialog.encoded_record)
+    if dialog is not None and bridge is None:
         store_session_timers(worker, dialog, {by_caller: asking, not by_caller: answering})
-    elif dialog is not None and joint is not None:
-        has_asked = bool(joint.is_caller_vacant) != dialog.from_caller
+    elif dialog is not None and bridge is not None:
+        has_asked = bool(bridge.is_caller_vacant) != dialog.from_caller
         here, there = (asking, answering) if has_asked else (answering, asking)
         _store_bridged_leg_timer(worker, dialog, here)
         _store_bridged_leg_timer(worker, bridged_dialog(worker.dialogs, dialog), there)
-    return strip_timer_headers(answer), b"" if asking is None else _granted_timer_headers(asking)
+    return strip_timer_headers(response), b"" if asking is None else _granted_timer_headers(asking)
 
 
-def on_own_refresh_2xx(worker: Any, dialog: Dialog, to_caller: bool, answer: Message) -> None:
+def on_own_refresh_2xx(worker: Any, dialog: Dialog, to_caller: bool, response: Message) -> None:
     """Restart a leg's session timer on the 2xx to a server-generated re-INVITE."""
     timer, said = (
         active_session_timers(dialog.record()).get(to_caller),
-        parse_session_timer(answer, b"uac"),
+        parse_session_timer(response, b"uac"),
     )
     if timer is not None:
         ours = timer if said is None else timer._replace(interval_s=said.interval_s)
@@ -191,23 +191,23 @@ def _store_bridged_leg_timer(
     worker: Any, dialog: Dialog | None, timer: SessionTimer | None
 ) -> None:
     """Store the session timer of a bridged leg's party; the other leg stores its own."""
-    joint = None if dialog is None else read_bridge(dialog.encoded_record)
-    if dialog is not None and joint is not None and is_b2bua_record(dialog.encoded_record):
-        store_session_timers(worker, dialog, {not joint.is_caller_vacant: timer})
+    bridge = None if dialog is None else read_bridge(dialog.encoded_record)
+    if dialog is not None and bridge is not None and is_b2bua_record(dialog.encoded_record):
+        store_session_timers(worker, dialog, {not bridge.is_caller_vacant: timer})
 
 
 def store_session_timers(
-    worker: Any, dialog: Dialog, sides: dict[bool, SessionTimer | None]
+    worker: Any, dialog: Dialog, timers_by_leg: dict[bool, SessionTimer | None]
 ) -> None:
     """Store the session timers of a call's legs in its dialog record.
 
-    In `sides`, the key True stands for the caller's leg and False for the callee's. A value of None
-    removes that leg's timer.
+    In `timers_by_leg`, the key True stands for the caller's leg and False for the callee's. A value
+    of None removes that leg's timer.
     """
 
     def edit(record: DialogRecord) -> bool:
         timers = decode_session_timers(record.session_timers)
-        for side, timer in sides.items():
+        for side, timer in timers_by_leg.items():
             timers.pop(side, None)
             if timer is not None:
                 timers[side] = timer._replace(refreshed_at=worker.wall)
@@ -221,22 +221,22 @@ def store_session_timers(
             )
         return True
 
-    if any(sides.values()) or get_u32(dialog.encoded_record, AT_FLAGS) & HAS_SESSION_TIMER:
+    if any(timers_by_leg.values()) or get_u32(dialog.encoded_record, AT_FLAGS) & HAS_SESSION_TIMER:
         dialog.edit_record(edit)
 
 
-def store_sent_sdp(dialog: Dialog, end: CallEnd, text: bytes) -> None:
+def store_sent_sdp(dialog: Dialog, call_end: CallEnd, sdp: bytes) -> None:
     """Store the SDP last sent to a party in B2BUA mode, so that a session refresh can repeat it.
 
     See RFC 4028 §7.4. The SDP is stored in the dialog record as that of the party's peer.
     """
-    kept = text if len(text) <= DIALOG_SDP_BYTES else b""
+    kept = sdp if len(sdp) <= DIALOG_SDP_BYTES else b""
 
     def edit(record: DialogRecord) -> bool:
-        leg = record.find_callee(end.tag)
+        leg = record.find_callee(call_end.tag)
         if leg is not None:
-            (leg if end.is_caller else record.caller).sdp = kept
+            (leg if call_end.is_caller else record.caller).sdp = kept
         return leg is not None
 
-    if text and is_b2bua_record(dialog.encoded_record):
+    if sdp and is_b2bua_record(dialog.encoded_record):
         dialog.edit_record(edit)

@@ -40,7 +40,7 @@ from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.fields import read_extension
 from proxy.dialog.local_requests import (
-    HEADER_LINES,
+    HEADER_LINES_PATTERN,
     DialogRouting,
     RequestContent,
     build_in_dialog_request,
@@ -72,25 +72,27 @@ from proxy.transaction.layer import Transaction
 from proxy.transaction.timers import TimerOwner
 from proxy.versions.hlc import version_milliseconds
 
-END_HEADERS = b"end_headers"  # dialog variable with extra headers for operator-requested BYEs
+BYE_HEADERS_VARIABLE = (
+    b"end_headers"  # dialog variable with extra headers for operator-requested BYEs
+)
 DIALOG_GONE_STATUSES = frozenset({408, 481})
 NO_SUCH_DIALOG = 481
-SUCCESS = 200
+STATUS_OK = 200
 LOCAL_BYE_DELAY_S = 0.1
 REQUEST_PENDING = 491
 GLARE_STATUSES = frozenset({REQUEST_PENDING, 500})  # glare, RFC 3261 §14.2
 GLARE_RETRY_S = 5
 PEER_IDLE_MS = 5_000  # a node that runs a transfer changes its record every two or three seconds
 SESSION_METHODS = ("INVITE", "UPDATE")
-CODE_OF_CANCELLED = 487
+STATUS_REQUEST_TERMINATED = 487
 PING_END_REASONS = {
     "OPTIONS": EndReason.PING_TIMEOUT,
     "UPDATE": EndReason.PING_TIMEOUT,
     "INVITE": EndReason.REINVITE_PING_TIMEOUT,
 }
-SILENCE_REASONS = (EndReason.SETUP_TIMEOUT, EndReason.PING_TIMEOUT)
+NO_RESPONSE_END_REASONS = (EndReason.SETUP_TIMEOUT, EndReason.PING_TIMEOUT)
 ResponseHandler = Callable[[Message], bool]  # returns True if the handler sends the ACK itself
-BYES = ((at.BYE_TO_CALLEE, False), (at.BYE_TO_CALLER, True))
+PENDING_BYE_FLAGS = ((at.BYE_TO_CALLEE, False), (at.BYE_TO_CALLER, True))
 
 
 class InDialogSender:
@@ -108,13 +110,12 @@ class InDialogSender:
         return None if calls is None else calls.bridges
 
     def run_due_actions(self, key: bytes, has_message: bool = False) -> None:
-        """Carry out what the record of the dialog `key` now calls for.
+        """Run the actions that are pending in the record of the dialog `key`.
 
-        That may be sending BYEs or keepalive pings, releasing the media relay, or the next step of
-        a transfer. Other processes request this when the dialog's timer expires. `has_message`
-        is True if a message of the transfer has just reached this node.
+        These may be sending BYEs or keepalive pings, releasing the media relay, or the next step of
+        a transfer. Other processes request this when the dialog's timer expires.
         """
-        dialog = self._open(key)
+        dialog = self._load_owned_dialog(key)
         if dialog is None:
             return
         if not dialog.is_live:
@@ -126,7 +127,7 @@ class InDialogSender:
                 return
             confirm_without_ack(record)
         reason = due_end_reason(record, self.worker.wall, self.intervals)
-        is_silence = reason in SILENCE_REASONS and not record.flags & at.END_REQUESTED
+        is_silence = reason in NO_RESPONSE_END_REASONS and not record.flags & at.END_REQUESTED
         if is_silence and self.tracker.store.peer_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
         if reason:
@@ -162,7 +163,7 @@ class InDialogSender:
         if read_extension(payload, b"joined"):
             self.bridges.on_call_ended(dialog, EndReason(get_u16(payload, at.AT_END_REASON)))
 
-    def _open(self, key: bytes) -> Dialog | None:
+    def _load_owned_dialog(self, key: bytes) -> Dialog | None:
         """Return the dialog stored under `key`; None if it is gone or another node is
         responsible.
         """
@@ -176,7 +177,7 @@ class InDialogSender:
     def end_call(self, dialog: Dialog, reason: EndReason) -> None:
         """End a call: send BYE to both parties, or cancel it if it is not yet answered."""
         if dialog.state in (DialogState.UNCONFIRMED, DialogState.EARLY):
-            dialog.end(DialogEvent.TERMINATE, reason, CODE_OF_CANCELLED)
+            dialog.end(DialogEvent.TERMINATE, reason, STATUS_REQUEST_TERMINATED)
             self._cancel(dialog.key)
             return
         dialog.edit_record(partial(mark_byes_pending, reason=reason, now=self.worker.wall))
@@ -196,11 +197,11 @@ class InDialogSender:
 
     def _send_byes(self, record: DialogRecord) -> None:
         """Send every pending BYE that is not already in flight."""
-        headers = record.variables.get(END_HEADERS, b"")
-        if not HEADER_LINES.fullmatch(headers):  # the value may come from a cluster peer
+        headers = record.variables.get(BYE_HEADERS_VARIABLE, b"")
+        if not HEADER_LINES_PATTERN.fullmatch(headers):  # the value may come from a cluster peer
             headers = b""
         for leg in record.callees:
-            for bit, to_caller in BYES:
+            for bit, to_caller in PENDING_BYE_FLAGS:
                 if leg.flags & bit:
                     number = leg.caller_generated_cseq if to_caller else leg.generated_cseq
                     report = partial(self._on_bye_result, record.key, leg.tag, bit)
@@ -214,7 +215,7 @@ class InDialogSender:
         A BYE that could not be sent stays pending, and is retried at the next periodic check of the
         dialog.
         """
-        dialog = self._open(key) if status != STATUS_UNREACHABLE else None
+        dialog = self._load_owned_dialog(key) if status != STATUS_UNREACHABLE else None
         if dialog is not None and not dialog.is_live:
             now, intervals = self.worker.wall, self.intervals
             dialog.edit_record(
@@ -256,22 +257,26 @@ class InDialogSender:
     def _refresh_during_transfer(self, dialog: Dialog, pings: list[DialogPing]) -> None:
         """Send the session refreshes (RFC 4028) that fall due while a call is being transferred.
 
-        The transfer target may ring for minutes. A re-INVITE would collide with those of the
-        transfer or undo them. So the transferee's re-INVITE is a step of the transfer, and the
-        transferor gets one only while no other is pending.
+        They are needed because the transfer target may ring for minutes. A refresh by re-INVITE
+        could collide with the transfer's own re-INVITEs or undo them. So the transfer itself sends
+        any re-INVITE to the transferee, and the transferor gets one only while no other is pending.
         """
-        plan = read_transfer_state(dialog.encoded_record)
-        if plan is None or not pings:
+        transfer_state = read_transfer_state(dialog.encoded_record)
+        if transfer_state is None or not pings:
             return
         wanted, asker = (
-            [DialogPing(not plan.transferor_is_caller, "UPDATE")],
-            bool(plan.transferor_is_caller),
+            [DialogPing(not transfer_state.transferor_is_caller, "UPDATE")],
+            bool(transfer_state.transferor_is_caller),
         )
         timer = active_session_timers(dialog.record()).get(asker)
-        if timer is not None and plan.has_both_parties and timer.deadline <= self.worker.wall:
+        if (
+            timer is not None
+            and transfer_state.has_both_parties
+            and timer.deadline <= self.worker.wall
+        ):
             wanted.append(DialogPing(asker, "UPDATE"))
             if (
-                plan.step == STEP_CALLING_TARGET
+                transfer_state.step == STEP_CALLING_TARGET
                 and not self.bridges.get_or_create_transfer(dialog.key).is_hold_pending
             ):
                 wanted.append(DialogPing(asker, "INVITE"))
@@ -279,7 +284,7 @@ class InDialogSender:
             self._ping(dialog, due)
 
     def _send_ping(
-        self, record: DialogRecord, leg: Leg, ping: DialogPing, number: int, since: int
+        self, record: DialogRecord, leg: Leg, ping: DialogPing, cseq: int, sent_epoch: int
     ) -> None:
         method, timer = ping.method, active_session_timers(record).get(ping.to_caller)
         headers = sdp = b""
@@ -299,7 +304,11 @@ class InDialogSender:
         content = RequestContent(headers, sdp)
         self.worker.counters.add(DIALOG_PINGS, 1)
         report = partial(
-            self._on_ping_result, record.key, ping.to_caller, PING_END_REASONS[ping.method], since
+            self._on_ping_result,
+            record.key,
+            ping.to_caller,
+            PING_END_REASONS[ping.method],
+            sent_epoch,
         )
         if timer is not None and headers:
             report = partial(self._on_refresh_result, record.key, ping.to_caller, report)
@@ -309,14 +318,14 @@ class InDialogSender:
                 CallEnd(record.key, b"", leg.tag, ping.to_caller)
             )
         self.send_in_dialog_request(
-            record, leg, ping.to_caller, method, number, report, content, None, hear
+            record, leg, ping.to_caller, method, cseq, report, content, None, hear
         )
 
     def _on_refresh_result(
-        self, key: bytes, to_caller: bool, report: Callable[[int], None], status: int
+        self, key: bytes, to_caller: bool, on_status: Callable[[int], None], status: int
     ) -> None:
         """Handle a session refresh's result: after glare (491 or 500), schedule a retry."""
-        dialog = self._open(key) if status in GLARE_STATUSES else None
+        dialog = self._load_owned_dialog(key) if status in GLARE_STATUSES else None
 
         def again(record: DialogRecord) -> bool:
             is_noted = record_session_refresh(record, to_caller, self.worker.wall, GLARE_RETRY_S)
@@ -325,32 +334,34 @@ class InDialogSender:
 
         if dialog is not None and dialog.is_live:
             dialog.edit_record(again)
-        report(status)
+        on_status(status)
 
     def _on_ping_result(
-        self, key: bytes, to_caller: bool, reason: EndReason, since: int, status: int
+        self, key: bytes, to_caller: bool, reason: EndReason, sent_epoch: int, status: int
     ) -> None:
         """Handle the result of an in-dialog keepalive ping: end the call on 408 or 481.
 
-        The result is ignored if another node held the virtual IP meanwhile, because the response
-        went there; `since` is the sharing tag's epoch when the ping was sent. A timeout is also
-        ignored while this node waits for a peer, which may have received the response, and in a
-        split brain so is a 481, because the peer then has the BYE with its time. If the failed
-        party is a transferor, the call continues without it.
+        If the failed party is a transferor, the call continues without it.
+
+        Three cases are ignored in a cluster. The first is any result after another node has held
+        the virtual IP, because the response went there; `sent_epoch` is the sharing tag's epoch
+        when the ping was sent. The second is a timeout while a peer is out of sync, because the
+        peer may have received the response. The third is any result in a split brain, because the
+        peer may have seen the BYE and recorded the true end time.
         """
-        dialog = self._open(key) if status in DIALOG_GONE_STATUSES else None
+        dialog = self._load_owned_dialog(key) if status in DIALOG_GONE_STATUSES else None
         if dialog is None or not dialog.is_live or not is_party_present(dialog.record(), to_caller):
             return
         store = self.tracker.store
-        if store.sharing_tag_epoch(dialog.encoded_record) != since:
+        if store.sharing_tag_epoch(dialog.encoded_record) != sent_epoch:
             return
         if store.is_split() or (status != NO_SUCH_DIALOG and store.peer_state() != PEERS_IN_SYNC):
             return
-        plan = read_transfer_state(dialog.encoded_record)
+        transfer_state = read_transfer_state(dialog.encoded_record)
         if (
-            plan is not None
-            and bool(plan.transferor_is_caller) == to_caller
-            and not plan.cancel_on_hangup
+            transfer_state is not None
+            and bool(transfer_state.transferor_is_caller) == to_caller
+            and not transfer_state.cancel_on_hangup
         ):
             self.bridges.get_or_create_transfer(key).on_transferor_left()
         else:
@@ -362,7 +373,7 @@ class InDialogSender:
         The callee is probed first. After a 481 the caller is probed too, because some gateways send
         481 for a live call.
         """
-        dialog = self._open(key)
+        dialog = self._load_owned_dialog(key)
         if dialog is None or dialog.state not in (DialogState.CONFIRMED_NA, DialogState.CONFIRMED):
             return
         if is_caller_end_vacant(dialog.record()) is to_caller:
@@ -385,12 +396,12 @@ class InDialogSender:
                 record, leg, to_caller, "OPTIONS", number, report, RequestContent()
             )
 
-    def _on_probe_result(self, key: bytes, to_caller: bool, since: int, status: int) -> None:
+    def _on_probe_result(self, key: bytes, to_caller: bool, sent_epoch: int, status: int) -> None:
         if status != NO_SUCH_DIALOG:
             return
-        dialog = self._open(key)
+        dialog = self._load_owned_dialog(key)
         if to_caller or (dialog is not None and is_caller_end_vacant(dialog.record())):
-            self._on_ping_result(key, to_caller, EndReason.PING_TIMEOUT, since, status)
+            self._on_ping_result(key, to_caller, EndReason.PING_TIMEOUT, sent_epoch, status)
         else:
             self.probe_dialog(key, to_caller=True)
 
@@ -402,43 +413,43 @@ class InDialogSender:
         leg: Leg,
         to_caller: bool,
         method: str,
-        number: int,
-        report: Callable[[int], None],
+        cseq: int,
+        on_status: Callable[[int], None],
         content: RequestContent,
-        login: DigestClient | None = None,
+        digest_client: DigestClient | None = None,
         on_response: ResponseHandler | None = None,
     ) -> None:
         """Send an in-dialog request, unless the same request is already in flight.
 
         `on_response` receives the final response, with the tags and CSeq of the dialog record,
-        before `report` receives its status.
+        before `on_status` receives its status.
         """
         if not to_caller and is_leg_answered_by_server(record, leg):
-            self._send_to_local_leg(record, leg, method, number, report, content, on_response)
+            self._send_to_local_leg(record, leg, method, cseq, on_status, content, on_response)
             return
         party = CallEnd(record.key, b"", leg.tag, to_caller)
-        name = via_branch_seed(party, method, number)
+        name = via_branch_seed(party, method, cseq)
         try:
             way = current_routing_to_party(self.worker, record, leg, to_caller)
         except BadMessage:
-            report(0)
+            on_status(0)
             return
         said = content = self._with_next_sdp_version(party, method, content)
-        if login is not None:
+        if digest_client is not None:
             cnonce = new_cnonce(self.worker.features[Gateways].uniform)
-            lines = login.authorization_headers(
+            lines = digest_client.authorization_headers(
                 method.encode(), way.request_uri, cnonce, content.body
             )
             said = replace(content, headers=content.headers + lines)
 
         def build(each: str, via: bytes, here: bytes) -> bytes:
             filled = said if each == method else RequestContent()
-            made = build_in_dialog_request(record, leg, to_caller, each, number, way, via, filled)
+            made = build_in_dialog_request(record, leg, to_caller, each, cseq, way, via, filled)
             return externalize_request(self.worker.signer, record, leg, to_caller, made)
 
-        request = InDialogRequest(self.worker, method, name, build, report)
-        request.on_response, request.internal_cseq = on_response, number
-        request.may_reach = partial(
+        request = InDialogRequest(self.worker, method, name, build, on_status)
+        request.on_response, request.internal_cseq = on_response, cseq
+        request.is_destination_allowed = partial(
             own_request_may_reach, self.worker, record, leg, to_caller, method
         )
         request.on_challenge = partial(
@@ -447,9 +458,9 @@ class InDialogSender:
             leg.tag,
             to_caller,
             method,
-            report,
+            on_status,
             content,
-            login,
+            digest_client,
             on_response,
         )
         if not request.is_in_flight:
@@ -474,8 +485,8 @@ class InDialogSender:
         record: DialogRecord,
         leg: Leg,
         method: str,
-        number: int,
-        report: Callable[[int], None],
+        cseq: int,
+        on_status: Callable[[int], None],
         content: RequestContent,
         on_response: ResponseHandler | None,
     ) -> None:
@@ -483,9 +494,9 @@ class InDialogSender:
 
         def deliver() -> None:
             self.bridges.local_callee.on_local_request(
-                record, leg, method, number, content.body, on_response
+                record, leg, method, cseq, content.body, on_response
             )
-            report(SUCCESS)
+            on_status(STATUS_OK)
 
         # deferred, so another worker can resume until earlier messages are sent
         if method == "BYE":
@@ -501,9 +512,9 @@ class InDialogSender:
         tag: bytes,
         to_caller: bool,
         method: str,
-        report: Callable[[int], None],
+        on_status: Callable[[int], None],
         content: RequestContent,
-        login: DigestClient | None,
+        digest_client: DigestClient | None,
         on_response: ResponseHandler | None,
         response: Message,
         client: Transaction,
@@ -512,7 +523,7 @@ class InDialogSender:
 
         An OPTIONS ping is not resent, because the challenge already shows that the peer is up.
         """
-        gateways, dialog = self.worker.features.get(Gateways), self._open(key)
+        gateways, dialog = self.worker.features.get(Gateways), self._load_owned_dialog(key)
         if gateways is None or dialog is None or method == "OPTIONS":
             return False
         listener: Address = self.worker.identity.listeners[client.listener]
@@ -520,8 +531,8 @@ class InDialogSender:
         gateway = find_leg_gateway(gateways, profiles, client.address, listener.hostport)
         if gateway is None or not gateway.username:
             return False
-        login = login or DigestClient(gateway.username, gateway.password)
-        if not login.accept_challenge(response):
+        digest_client = digest_client or DigestClient(gateway.username, gateway.password)
+        if not digest_client.accept_challenge(response):
             self.worker.log.warning(
                 "gateway refuses our login", gateway=gateway.name, status=response.status
             )
@@ -539,7 +550,15 @@ class InDialogSender:
         leg = record.find_callee(tag)
         if leg is not None:
             self.send_in_dialog_request(
-                record, leg, to_caller, method, taken[0], report, content, login, on_response
+                record,
+                leg,
+                to_caller,
+                method,
+                taken[0],
+                on_status,
+                content,
+                digest_client,
+                on_response,
             )
         return leg is not None
 
@@ -575,11 +594,11 @@ class InDialogRequest(ClientRequest):
             self.finished = True
         is_final = response.status >= 200 and (response.status < 300 or not self.finished)
         hear = self.on_response if is_final else None
-        if hear is not None and hear(self._to_internal(response)):
+        if hear is not None and hear(self._restore_internal_ids(response)):
             self.ack_datagram = b""
         super().on_response_received(client, response, now)
 
-    def _to_internal(self, response: Message) -> Message:
+    def _restore_internal_ids(self, response: Message) -> Message:
         answer = internalize_response(self.worker.signer, response)
         shift = self.internal_cseq - answer.cseq
         return (
@@ -587,9 +606,15 @@ class InDialogRequest(ClientRequest):
         )
 
 
-def via_branch_seed(end: CallEnd, method: str, number: int) -> bytes:
+def via_branch_seed(call_end: CallEnd, method: str, cseq: int) -> bytes:
     """Return the string from which the Via branch of an in-dialog request is derived."""
-    return b"%b %b %d %b %d" % (end.key, end.tag, end.is_caller, method.encode(), number)
+    return b"%b %b %d %b %d" % (
+        call_end.key,
+        call_end.tag,
+        call_end.is_caller,
+        method.encode(),
+        cseq,
+    )
 
 
 def current_routing_to_party(
@@ -629,7 +654,7 @@ def mark_byes_pending(record: DialogRecord, reason: EndReason, now: int) -> bool
     for leg in record.callees:
         if not leg.is_confirmed:
             continue
-        for bit, to_caller in BYES:
+        for bit, to_caller in PENDING_BYE_FLAGS:
             if leg.flags & bit or not is_party_present(record, to_caller):
                 continue
             if allocate_cseq(leg, to_caller):
@@ -656,10 +681,10 @@ def mark_bye_done(
     if leg is None or not leg.flags & bit:
         return False
     leg.flags &= ~bit
-    if status == SUCCESS:
+    if status == STATUS_OK:
         # The call has lasted until this BYE, unless a ping had found a party gone before.
         is_exact = record.end_reason not in PING_END_REASONS.values()
-        record.flags &= ~(at.END_INFERENCE_FLAGS if is_exact else at.ENDED_CUT_OFF)
+        record.flags &= ~(at.END_INFERENCE_FLAGS if is_exact else at.ENDED_WHILE_ISOLATED)
     if not any(each.flags & (at.BYE_TO_CALLEE | at.BYE_TO_CALLER) for each in record.callees):
         record.flags &= ~at.BYES_PENDING
         record.next_check_at = next_check_time(record, now, intervals)

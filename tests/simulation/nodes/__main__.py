@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from loadtests.reliability.ledger.audit import Violation
-from loadtests.reliability.ledger.traffic import KINDS
+from loadtests.reliability.ledger.traffic import CALL_KINDS
 from tests.simulation.nodes.faults import FAULTS
 from tests.simulation.nodes.machine import Machine
 from tests.simulation.nodes.simulation import Scenario, Simulation
@@ -39,7 +39,9 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("seeds", type=seeds, nargs="+", help="a number or FIRST-LAST")
     parser.add_argument("--faults", type=names, default=tuple(FAULTS), help=", ".join(FAULTS))
-    parser.add_argument("--kinds", type=names, default=tuple(KINDS), help=", ".join(KINDS))
+    parser.add_argument(
+        "--kinds", type=names, default=tuple(CALL_KINDS), help=", ".join(CALL_KINDS)
+    )
     parser.add_argument("--layout", choices=("vip", "anycast"))
     parser.add_argument("--hidden", type=float, default=0.25, help="share with topology hiding")
     parser.add_argument("--short", action="store_true", help="one brief fault, only short calls")

@@ -112,7 +112,10 @@ class Machine:
                 "MemoryTrimmer": lambda: SimpleNamespace(record_transaction_count=_do_nothing),
                 "LoadSheddingSocketFilter": lambda *_: SimpleNamespace(update_filters=_do_nothing),
             },
-            clusterer: {"ClusterBus": lambda *_: self.node.open_bus(), "REPORT_MS": 1_000},
+            clusterer: {
+                "ClusterBus": lambda *_: self.node.open_bus(),
+                "STATUS_REPORT_INTERVAL_MS": 1_000,
+            },
             tag_watch: {"NetlinkAddressWatcher": lambda: self.node.address_watcher},
             timekeeper: {
                 "run_periodic_loop": lambda _child, turn: turn,
@@ -167,8 +170,8 @@ class SimulatedSocket(_load_python_socket()):  # type: ignore[misc]
 
     def __init__(self, node: Any, fd: int, listener: int) -> None:
         self.fd, self.listener = fd, listener
-        self.guard = self.siblings = None
-        self.waited_ns = self.refusal = self._full_batches = 0
+        self.guard = self.anycast_router = None
+        self.waited_ns = self.last_send_errno = self._full_batches = 0
         self._queue: deque[tuple[bytes, bytes]] = node.queues[fd]
         self._transmit: Callable[[bytes, Any], bool] = node.send_datagram
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from loadtests.reliability.ledger import audit, setup
 from loadtests.reliability.ledger.audit import Violation
-from loadtests.reliability.ledger.traffic import GATEWAYS, KINDS, Call
+from loadtests.reliability.ledger.traffic import CALL_KINDS, GATEWAYS, Call
 from proxy.dialog.profiles import GATEWAY
 from tests.simulation.nodes.faults import FAULTS, SYNC_S, Faults
 from tests.simulation.nodes.machine import Machine
@@ -34,7 +34,7 @@ class Scenario:
     faults: tuple[str, ...]
     is_anycast: bool
     workers: int
-    kinds: tuple[str, ...] = tuple(KINDS)
+    kinds: tuple[str, ...] = tuple(CALL_KINDS)
     hidden_share: float = 0.25
     is_short: bool = False
 
@@ -128,7 +128,7 @@ class Simulation:
     def _audit_calls(self) -> audit.Verdict:
         files = [node.folder / setup.CDR_FILE for node in self.network.nodes]
         traffic = self.network.traffic
-        return audit.judge(
+        return audit.audit_traffic(
             traffic, files, self._had_unreplicated_changes, self._alternated_in_split_brain
         )
 

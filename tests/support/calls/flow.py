@@ -65,7 +65,7 @@ from pathlib import Path
 from proxy.constants import FIRST_STREAM_LISTENER, TCP
 from proxy.dialog.decoded import DialogRecord, Leg, decode
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import AT_DUE, AT_STATE
+from proxy.dialog.layout import AT_NEXT_CHECK, AT_STATE
 from proxy.dialog.record import dialog_gauge_weight
 from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState
@@ -365,7 +365,7 @@ class Flow:
             assert table.commit(key, stamp, None, 0, 0)
         for key, payload in self.known_elsewhere:
             units = dialog_gauge_weight(payload[AT_STATE])
-            assert table.commit(key, 0, payload, get_u32(payload, AT_DUE), units)
+            assert table.commit(key, 0, payload, get_u32(payload, AT_NEXT_CHECK), units)
         self.world.node += 1
         self.world.start_worker()
         return []

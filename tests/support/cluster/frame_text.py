@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proxy.cluster.frames import Frame, decode_records
 from proxy.cluster.messages import (
-    DATA_HEAD,
+    DATA_HEADER_STRUCT,
     CountsReport,
     FrameKind,
     Hello,
@@ -33,7 +33,7 @@ def describe_frame(frame: Frame) -> str:
             welcome = Welcome.decode(frame.body)
             return f"{name} {welcome.stream_position}" + " resumed" * welcome.is_stream_resumed
         case FrameKind.DATA | FrameKind.SNAPSHOT:
-            return f"{name} {len(decode_records(frame.body, DATA_HEAD.size))}"
+            return f"{name} {len(decode_records(frame.body, DATA_HEADER_STRUCT.size))}"
         case FrameKind.ACK:
             ack = ReplicationAck.decode(frame.body)
             return (

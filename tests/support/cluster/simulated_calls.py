@@ -7,7 +7,7 @@ from proxy.dialog.layout import (
     AT_CREATED,
     AT_ENDED,
     AT_FLAGS,
-    AT_OWNER,
+    AT_OWNER_NODE,
     AT_STATE,
     AT_USER_FLAGS,
     AT_VERSION,
@@ -55,7 +55,7 @@ def next_record(before: bytes | None, way: float, version: int, node: int, did: 
         draft[AT_STATE] = DialogState.DELETED
         put_u64(draft, AT_ENDED, version >> 16)
     put_u64(draft, AT_VERSION, version)
-    put_u16(draft, AT_OWNER, node)
+    put_u16(draft, AT_OWNER_NODE, node)
     return bytes(draft)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from textwrap import wrap
 
 from tests.support.convert.conversion import REFUSAL, convert_text
-from workers.convert.runtime_source import HELPERS
+from workers.convert.runtime_source import HELPER_SOURCES
 
 USUAL = (  # boilerplate present in every conversion
     '[listen]\ntcp = ["127.0.0.1:5060"]\nudp = ["127.0.0.1:5060"]\n\n',
@@ -52,7 +52,7 @@ def said(folder: Path, title: str, lines: str, width: int = WIDTH) -> str:
     policy = re.sub(
         r"(?m)^(?:IS_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request)\n", "", policy
     )
-    for text in (*USUAL, REFUSAL, *HELPERS.values()):
+    for text in (*USUAL, REFUSAL, *HELPER_SOURCES.values()):
         settings, policy = settings.replace(text, ""), policy.replace(text.strip("\n"), "")
     policy = re.sub(r'async def on_request.*\n    """The main route."""\n', "", policy)
     policy = re.sub(r": sipherd\.Re\w+|(?<=\)) -> None", "", policy)

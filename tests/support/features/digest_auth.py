@@ -12,7 +12,11 @@ from proxy.features.auth.authentication import Authentication, AuthenticationRul
 from proxy.features.auth.nonce import DigestNonceIssuer
 from proxy.features.auth.result_cache import UserCache
 from proxy.features.auth.user_lookup import UserLookup
-from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS
+from proxy.features.auth.user_queries import (
+    ALIAS_QUERY_KIND,
+    SUBSCRIBER_QUERY_KIND,
+    URIS_QUERY_KIND,
+)
 from proxy.shm.answer_table import QueryCacheTable
 from proxy.shm.nonce_table import NonceTable
 from proxy.sip.digest_algorithms import MD5, SHA_256
@@ -78,17 +82,17 @@ class Database:
 
     def rows(self, kind: bytes, fields: list[bytes | None]) -> list[list[bytes | None]]:
         name, domain = fields[0] or b"", fields[1]
-        if kind == SUBSCRIBER and (name, domain) in self.rows_of:
+        if kind == SUBSCRIBER_QUERY_KIND and (name, domain) in self.rows_of:
             return [[name, domain, *self.rows_of[name, domain]]]
-        if kind == SUBSCRIBER and self.domains and domain not in self.domains:
+        if kind == SUBSCRIBER_QUERY_KIND and self.domains and domain not in self.domains:
             return []
-        if kind == SUBSCRIBER and name in self.columns:
+        if kind == SUBSCRIBER_QUERY_KIND and name in self.columns:
             return [[name, domain, None, *self.columns[name]]]
-        if kind == SUBSCRIBER and name in self.users:
+        if kind == SUBSCRIBER_QUERY_KIND and name in self.users:
             return [[name, domain, self.users[name], None, None, None]]
-        if kind == ALIAS and (name, domain) in self.aliases:
+        if kind == ALIAS_QUERY_KIND and (name, domain) in self.aliases:
             return [[name, domain, *self.aliases[name, domain or b""]]]
-        if kind == URIS:
+        if kind == URIS_QUERY_KIND:
             return [[self.equal or name, user] for user in self.uris.get(name, [])]
         return []
 

@@ -13,7 +13,7 @@ from typing import Self
 import workers
 from loadtests.machine.processes import is_process_alive as is_alive  # noqa: F401
 from loadtests.nodes.servers import NO_LOAD_SHEDDING, wait_for
-from loadtests.nodes.warm_start import PATIENCE_S, START_S, WarmServer, shared_fork_server  # noqa: F401
+from loadtests.nodes.warm_start import START_S, WAIT_TIMEOUT_S, WarmServer, shared_fork_server  # noqa: F401
 
 HERE = Path(__file__).parent
 SOURCES = Path(workers.__file__).parent.parent
@@ -58,7 +58,7 @@ class Server(WarmServer):
     def client(self) -> socket.socket:
         client = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
         client.connect(("127.0.0.1", self.port))
-        client.settimeout(PATIENCE_S)
+        client.settimeout(WAIT_TIMEOUT_S)
         return client
 
     def client_of(self, pid: int) -> socket.socket:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from loadtests.phones.phone import PATIENCE_S
+from loadtests.phones.phone import WAIT_TIMEOUT_S
 from loadtests.phones.wire import Packet
 from tests.support.servers.stream_phone import StreamPhone
 
@@ -25,7 +25,7 @@ class App(StreamPhone):
         headers = f"Contact: {self.contact}\r\nExpires: 604800\r\n"
         self.send(self.request("REGISTER", headers=headers))
         early = []
-        while data := self.receive_raw(PATIENCE_S):
+        while data := self.receive_raw(WAIT_TIMEOUT_S):
             if Packet(data).status == 200:
                 self.waiting.extend(early)
                 return data.decode()

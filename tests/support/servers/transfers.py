@@ -10,7 +10,7 @@ from loadtests.phones.party import Party
 from loadtests.phones.phone import Phone
 from loadtests.phones.wire import Dialog, Packet
 from tests.support.servers.rtp import RtpEndpoint
-from workers.control.commands.b2b import BRIDGED
+from workers.control.commands.b2b import SESSION_STATE_BRIDGED
 
 
 def records(server: Sipherd) -> list[dict[str, Any]]:
@@ -36,7 +36,7 @@ def expect_bridged(server: Sipherd, party: Party) -> None:
         found = server.ctl("b2b_list")["Tuples"]
         return [each["state"] for each in found if party.user in str(each["BRIDGE_ENTITIES"])]
 
-    assert wait_until(lambda: states() == [BRIDGED], 20, 0.1), states()
+    assert wait_until(lambda: states() == [SESSION_STATE_BRIDGED], 20, 0.1), states()
 
 
 def learn(ear: RtpEndpoint, message: Packet) -> None:

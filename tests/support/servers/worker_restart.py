@@ -6,7 +6,7 @@ import os
 import signal
 
 from loadtests.nodes.servers import Sipherd, wait_until
-from loadtests.phones.phone import PATIENCE_S
+from loadtests.phones.phone import WAIT_TIMEOUT_S
 
 
 def are_replaced(server: Sipherd, workers: list[int]) -> bool:
@@ -20,4 +20,4 @@ def replace_workers(server: Sipherd) -> None:
     workers = server.worker_pids()
     for worker in workers:
         os.kill(worker, signal.SIGKILL)
-    assert wait_until(lambda: are_replaced(server, workers), PATIENCE_S)
+    assert wait_until(lambda: are_replaced(server, workers), WAIT_TIMEOUT_S)

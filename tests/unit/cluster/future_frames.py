@@ -5,8 +5,8 @@ from __future__ import annotations
 import struct
 from zlib import crc32
 
-from proxy.cluster.frames import HEADER, HEADER_BYTES, VERSION
-from proxy.cluster.messages import DATA_HEAD, FrameKind
+from proxy.cluster.frames import FRAME_HEADER_STRUCT, HEADER_BYTES, VERSION
+from proxy.cluster.messages import DATA_HEADER_STRUCT, FrameKind
 
 MORE_HEADER = b"later fields"
 MORE = b"and what they mean, of any length"
@@ -15,16 +15,16 @@ LATER_KIND = 99
 
 def with_extra_fields(data: bytes) -> bytes:
     """Return the frame with extra fields in its header, body and records."""
-    fields = list(HEADER.unpack_from(data))
+    fields = list(FRAME_HEADER_STRUCT.unpack_from(data))
     body = data[HEADER_BYTES:]
     if fields[2] in (FrameKind.DATA, FrameKind.SNAPSHOT):
-        body = body[: DATA_HEAD.size] + longer_records(body, DATA_HEAD.size)
+        body = body[: DATA_HEADER_STRUCT.size] + longer_records(body, DATA_HEADER_STRUCT.size)
     body += MORE
     fields[1] = VERSION + 1
     fields[3] = HEADER_BYTES + len(MORE_HEADER)
     fields[10] = len(body)
     fields[13] = crc32(body)
-    head = HEADER.pack(*fields)[: HEADER_BYTES - 4]
+    head = FRAME_HEADER_STRUCT.pack(*fields)[: HEADER_BYTES - 4]
     return head + crc32(head).to_bytes(4, "little") + MORE_HEADER + body
 
 
@@ -42,9 +42,9 @@ def longer_records(body: bytes, at: int) -> bytes:
 
 def with_unknown_kind(data: bytes) -> bytes:
     """Return a frame of a kind that this version does not know."""
-    fields = list(HEADER.unpack_from(data))
+    fields = list(FRAME_HEADER_STRUCT.unpack_from(data))
     fields[2] = LATER_KIND
-    head = HEADER.pack(*fields[:10], 0, *fields[11:13], 0, 0)[: HEADER_BYTES - 4]
+    head = FRAME_HEADER_STRUCT.pack(*fields[:10], 0, *fields[11:13], 0, 0)[: HEADER_BYTES - 4]
     return head + crc32(head).to_bytes(4, "little")
 
 

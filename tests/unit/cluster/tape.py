@@ -15,7 +15,7 @@ from proxy.cluster.cluster import Cluster
 from proxy.cluster.counts import PROFILE
 from proxy.cluster.frames import HEADER_BYTES, decode
 from proxy.cluster.merge import encode_live_record, encode_tombstone
-from proxy.cluster.messages import DATA_HEAD, FrameKind
+from proxy.cluster.messages import DATA_HEADER_STRUCT, FrameKind
 from proxy.cluster.settings import ClusterProtocolSettings, make_secret_fingerprint
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.layout import ALL_CONTACTS, REMOVED
@@ -186,7 +186,7 @@ class Player:
             return data
         asked = self.asked[FrameKind.HELLO if data[3] == FrameKind.WELCOME else FrameKind.SYNC_ASK]
         at = int.from_bytes(data[4:6], "little")
-        body = asked + data[at + DATA_HEAD.size :]
+        body = asked + data[at + DATA_HEADER_STRUCT.size :]
         head = data[:36] + zlib.crc32(body).to_bytes(4, "little")
         further = data[HEADER_BYTES:at]
         return head + zlib.crc32(head).to_bytes(4, "little") + further + body

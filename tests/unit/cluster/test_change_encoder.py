@@ -9,7 +9,7 @@ from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import Frame, Record, decode_records
 from proxy.cluster.merge import encode_live_record
-from proxy.cluster.messages import DATA_HEAD, FrameKind
+from proxy.cluster.messages import DATA_HEADER_STRUCT, FrameKind
 from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode, encode
 from proxy.registrar.layout import DELTA_FORMAT
@@ -41,9 +41,9 @@ def told(telling: ChangeEncoder) -> list[Record]:
     after = telling.start
     while after in telling.batches:
         upto, body, body_sum, records, _ = telling.batches[after]
-        assert DATA_HEAD.unpack_from(body) == (after,)
+        assert DATA_HEADER_STRUCT.unpack_from(body) == (after,)
         assert crc32(body) == body_sum
-        here = decode_records(body, DATA_HEAD.size)
+        here = decode_records(body, DATA_HEADER_STRUCT.size)
         assert len(here) == records
         found += here
         after = upto
@@ -159,7 +159,7 @@ def reached(frames: list[Frame]) -> list[bool]:
     return [
         body[0] == DELTA_FORMAT
         for frame in frames
-        for _, _, body in decode_records(frame.body, DATA_HEAD.size)
+        for _, _, body in decode_records(frame.body, DATA_HEADER_STRUCT.size)
     ]
 
 

@@ -91,7 +91,7 @@ def test_leader_assigns_quotas_for_all_reported_gateways_at_once():
     entries = tuple(
         GatewayQuotaReport(name, 0, 4, ChannelDemand(0, 0), 0) for name in (b"new", b"newer")
     )
-    session = cluster.clusters[2].quotas._session
+    session = cluster.clusters[2].quotas._quota_session_id
     told = QuotaReportMessage(1, cluster.epochs[1], session, len(LIMITS) + 2, entries)
     cluster.say(FrameKind.PLACES, 2, 1, told.encode())
     (said,) = (
@@ -227,7 +227,7 @@ def test_calls_of_a_node_never_seen_keep_their_channels():
 def test_channel_taken_during_a_quota_reduction_is_not_reassigned():
     cluster = Nodes()
     cluster.run(SOON, 50)
-    session, places = cluster.clusters[2].quotas._session, cluster.places[2]
+    session, places = cluster.clusters[2].quotas._quota_session_id, cluster.places[2]
     assert places.call(NORTH)
     cluster.say(
         FrameKind.ALLOT,
@@ -257,7 +257,7 @@ def test_only_the_leader_assigns_quotas_and_only_for_this_session():
     cluster = Nodes(3)
     cluster.run(SOON)
     shares = cluster.shares()
-    session = cluster.clusters[2].quotas._session
+    session = cluster.clusters[2].quotas._quota_session_id
     orders = QuotaAssignment(b"unknown", 99, 1), QuotaAssignment(NORTH, 99, PLACES)
     for sender, ago, is_taken in ((3, 0, False), (1, 1, False), (1, 0, True)):
         body = QuotaAssignmentMessage(session - ago, orders).encode()

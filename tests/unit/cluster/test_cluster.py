@@ -15,8 +15,8 @@ from proxy.cluster.frames import Frame, decode, decode_records, encode, encode_r
 from proxy.cluster.link import LinkState
 from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import (
-    DATA_HEAD,
-    SNAPSHOT_HEAD,
+    DATA_HEADER_STRUCT,
+    SNAPSHOT_HEADER_STRUCT,
     CountsReport,
     FrameKind,
     Hello,
@@ -228,7 +228,7 @@ def test_frames_for_an_earlier_sync_request_are_ignored():
     pull, serving = joiner.incoming, donor.outgoing
     before = replace(pull), serving.next_frame_number, len(serving.frames_in_flight)
     old = pull.request_id - 1
-    head = SNAPSHOT_HEAD.pack(old)
+    head = SNAPSHOT_HEADER_STRUCT.pack(old)
     pair.say(FrameKind.SYNC_LATER, 1, 2, head)
     pair.say(FrameKind.SNAPSHOT, 1, 2, encode_records(head, []), pull.next_frame_number)
     end = SnapshotEnd(old, pull.record_count, pull.digest)
@@ -432,10 +432,10 @@ def test_starting_node_scans_its_tables_before_reporting_drained():
         pair.put(1, b"call%d" % number)
     replication = pair.boot(1, keep_tables=True).replication
     while not replication.are_digests_complete:
-        assert not replication.is_drained
+        assert not replication.are_digests_current
         pair.run(10)
     pair.run(10)
-    assert replication.is_drained
+    assert replication.are_digests_current
     assert replication.digests.live_record_count == 3_000
 
 
@@ -492,7 +492,7 @@ def test_snapshot_completes_under_continuous_writes():
         pair.put(1, b"call%d" % (number % 1000), b"fresh")
         pair.run(10)
     assert joiner.anti_entropy.is_synced()
-    stable_ms = pair.clusters[1].replication.stable_ms
+    stable_ms = pair.clusters[1].replication.replicated_until_ms
     assert pair.wall(1) - stable_ms < 100, "nothing is kept for longer where it never rests"
     pair.run(30)
     assert pair.stores[2].records == pair.stores[1].records
@@ -601,7 +601,7 @@ def test_batch_is_applied_only_if_its_last_record_is_valid_too(lead_ms, origin, 
         (DESTINATIONS, b"first", encode_live_record(pair.wall(2) << 16, 1, b"")),
         (DESTINATIONS, b"last", encode_live_record(pair.wall(2) + lead_ms << 16, origin, b"")),
     ]
-    pair.say(FrameKind.DATA, 1, 2, encode_records(DATA_HEAD.pack(0), records), 2)
+    pair.say(FrameKind.DATA, 1, 2, encode_records(DATA_HEADER_STRUCT.pack(0), records), 2)
     assert pair.clusters[2].wire.counters[counted]
     assert len(pair.stores[2].records) == 2 * (counted == "applied")
 
@@ -702,7 +702,7 @@ def test_a_table_that_an_older_node_lacks_waits_for_its_upgrade():
         record
         for _, target, frame in trio.frames
         if target == 3 and frame.kind in (FrameKind.DATA, FrameKind.SNAPSHOT)
-        for record in decode_records(frame.body, DATA_HEAD.size)
+        for record in decode_records(frame.body, DATA_HEADER_STRUCT.size)
     ]
     assert told
     assert all(table != LATER for table, _, _ in told)
@@ -840,7 +840,7 @@ def test_a_change_is_stable_once_it_is_confirmed_though_later_ones_are_not():
         pair.run(20)
     pair.say(FrameKind.ACK, 2, 1, ReplicationAck(pair.epochs[1], 32, False, True).encode(), 1)
     pair.run(10)
-    assert versions[0] < pair.clusters[1].replication.stable_ms << 16 <= versions[1]
+    assert versions[0] < pair.clusters[1].replication.replicated_until_ms << 16 <= versions[1]
 
 
 def test_tick_is_due_immediately_while_changes_are_pending(pair):
@@ -850,7 +850,7 @@ def test_tick_is_due_immediately_while_changes_are_pending(pair):
         pair.put(1, b"%d" % number, None if number % 2 else b"")
     for has_more in (True, True, False):
         assert (one.tick(pair.now, 2 * WALL) == pair.now) == has_more
-        assert (one.replication.stable_ms < 2 * WALL) == has_more
+        assert (one.replication.replicated_until_ms < 2 * WALL) == has_more
     assert (
         one.replication.digests.live_record_count,
         one.replication.digests.tombstone_record_count,

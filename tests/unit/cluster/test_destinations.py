@@ -11,7 +11,7 @@ from proxy.cluster.change_encoder import ChangeEncoder
 from proxy.cluster.destinations import (
     ADMIN_STATE_RECORD,
     HEALTH_RECORD,
-    TOMBSTONE_S,
+    MIN_TOMBSTONE_AGE_S,
     GatewayStateStore,
     decode_state_record,
     state_record_key,
@@ -20,7 +20,7 @@ from proxy.cluster.destinations import (
 from proxy.cluster.digests import AntiEntropyDigests
 from proxy.cluster.frames import decode_records
 from proxy.cluster.merge import encode_tombstone
-from proxy.cluster.messages import DATA_HEAD
+from proxy.cluster.messages import DATA_HEADER_STRUCT
 from proxy.cluster.store import ExpiryCutoffs
 from proxy.errors import TableFull
 from proxy.limits import bounds
@@ -56,7 +56,7 @@ class Side:
         return sum(
             other.store.merge_peer_record(*record, AT_ONCE) is not None
             for batch in telling.batches.values()
-            for record in decode_records(batch[1], DATA_HEAD.size)
+            for record in decode_records(batch[1], DATA_HEADER_STRUCT.size)
         )
 
 
@@ -145,7 +145,7 @@ def test_removed_state_is_not_resurrected(pair):
         NOW + 1 << 16, 2
     )
     assert (two.table.count, two.table.gauge_total) == (1, 0)
-    later = (NOW + 1) // 1_000 + TOMBSTONE_S
+    later = (NOW + 1) // 1_000 + MIN_TOMBSTONE_AGE_S
     assert sweep_tombstones(one.table, later - 1, 2**64 - 1) == 0
     assert sweep_tombstones(one.table, later, 0) == 0
     assert sweep_tombstones(one.table, later, 2**64 - 1) == 1

@@ -176,9 +176,9 @@ def test_stamps_keep_the_extra_value_with_its_entry():
         made.set_fingerprint(name << 3, name, name + 7)
     made.set_fingerprint(16, 5, 9)
     made.set_fingerprint(8, 0)
-    places = {name: made.find_cell(name << 3) for name in (1, 2, 3, 999)}
-    assert [made.static_hash_in_cell(at) for at in places.values()] == [0, 9, 10, 1_006]
-    assert [made.fingerprint_in_cell(at) for at in places.values()] == [0, 5, 3, 999]
+    places = {name: made.find_entry_offset(name << 3) for name in (1, 2, 3, 999)}
+    assert [made.static_hash_at_offset(at) for at in places.values()] == [0, 9, 10, 1_006]
+    assert [made.fingerprint_at_offset(at) for at in places.values()] == [0, 5, 3, 999]
 
 
 def test_stamps_accept_zero_as_a_key():

@@ -24,7 +24,7 @@ def test_state_table_covers_every_state_and_event():
 @pytest.mark.parametrize("state", LinkState)
 def test_lost_peer_is_down_and_restarted_peer_needs_a_handshake(state):
     assert LINK_TRANSITIONS[state][LinkEvent.LOST] == LinkState.DOWN
-    assert LINK_TRANSITIONS[state][LinkEvent.REBORN] in (LinkState.DOWN, LinkState.GREETING)
+    assert LINK_TRANSITIONS[state][LinkEvent.PEER_RESTARTED] in (LinkState.DOWN, LinkState.GREETING)
 
 
 def test_only_resume_or_comparison_leads_to_following():
@@ -36,22 +36,22 @@ def test_only_resume_or_comparison_leads_to_following():
     }
     assert ways == {
         (LinkState.GREETING, LinkEvent.RESUMED),
-        (LinkState.CATCHING_UP, LinkEvent.COMPARED),
+        (LinkState.CATCHING_UP, LinkEvent.SNAPSHOT_COMPLETED),
     }
 
 
 def test_complete_stream_is_resumable_until_a_change_is_missed():
     following = LinkReceiver()
-    for event in (LinkEvent.UP, LinkEvent.FRESH):
+    for event in (LinkEvent.UP, LinkEvent.RESUME_FAILED):
         following.handle_event(event)
     assert not following.can_resume
-    following.handle_event(LinkEvent.COMPARED)
+    following.handle_event(LinkEvent.SNAPSHOT_COMPLETED)
     following.handle_event(LinkEvent.LOST)
     assert following.can_resume
-    for event in (LinkEvent.UP, LinkEvent.RESUMED, LinkEvent.MISSED, LinkEvent.LOST):
+    for event in (LinkEvent.UP, LinkEvent.RESUMED, LinkEvent.CHANGES_MISSED, LinkEvent.LOST):
         following.handle_event(event)
     assert not following.can_resume
-    for event in (LinkEvent.REBORN, LinkEvent.FRESH):
+    for event in (LinkEvent.PEER_RESTARTED, LinkEvent.RESUME_FAILED):
         following.state, following.can_resume = LinkState.GREETING, True
         following.handle_event(event)
         assert not following.can_resume

@@ -45,7 +45,7 @@ def test_node_with_traffic_gives_up_waiting(pair):
         PEERS_AWAITED,
         PEERS_IN_SYNC,
     ]
-    assert not pair.watch.has_everything
+    assert not pair.watch.has_all_peer_changes
 
 
 def test_heartbeat_is_late_before_the_peer_counts_as_down(pair):
@@ -76,18 +76,18 @@ def test_returning_peer_is_awaited_until_its_changes_have_arrived(pair):
     assert (pair.after(4), pair.holds(2, b"missed")) == (PEERS_AWAITED, False)
     pair.keep = deliver_all
     assert (pair.after(4), pair.holds(2, b"missed")) == (PEERS_IN_SYNC, True)
-    assert pair.watch.has_everything
+    assert pair.watch.has_all_peer_changes
 
 
 def test_peer_that_has_shut_down_is_not_awaited(pair):
     pair.leave(1)
-    assert (pair.after(3), pair.watch.has_everything) == (PEERS_IN_SYNC, False)
+    assert (pair.after(3), pair.watch.has_all_peer_changes) == (PEERS_IN_SYNC, False)
 
 
 def test_quick_restart_of_a_peer_is_noticed_between_two_updates(pair):
     pair.boot(1, keep_tables=True)
     pair.run(600)
-    assert not pair.watch.has_everything
+    assert not pair.watch.has_all_peer_changes
 
 
 @pytest.mark.parametrize(

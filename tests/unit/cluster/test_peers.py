@@ -10,8 +10,8 @@ import pytest
 from proxy.cluster.frames import Frame, decode, encode, encode_records
 from proxy.cluster.link import LinkState
 from proxy.cluster.messages import (
-    DATA_HEAD,
-    SNAPSHOT_HEAD,
+    DATA_HEADER_STRUCT,
+    SNAPSHOT_HEADER_STRUCT,
     FrameKind,
     ReplicationAck,
     SnapshotEnd,
@@ -48,7 +48,7 @@ def hostile(pair: ManualCluster) -> list[Frame]:
 
     def data(*records: tuple[int, bytes, bytes]) -> bytes:
         return encode_records(
-            DATA_HEAD.pack(pair.clusters[2].links[1].receiver.position), [*records]
+            DATA_HEADER_STRUCT.pack(pair.clusters[2].links[1].receiver.position), [*records]
         )
 
     def frame(kind: int, body: bytes, sequence: int = 99, **other: int) -> Frame:
@@ -61,7 +61,7 @@ def hostile(pair: ManualCluster) -> list[Frame]:
         frame(FrameKind.DATA, data(good, (1, b"alice", b"no location record"))),
         frame(FrameKind.DATA, data(good)[:-1]),
         frame(FrameKind.DATA, b""),
-        frame(FrameKind.SNAPSHOT, encode_records(SNAPSHOT_HEAD.pack(5), [good])),
+        frame(FrameKind.SNAPSHOT, encode_records(SNAPSHOT_HEADER_STRUCT.pack(5), [good])),
         frame(FrameKind.SNAPSHOT_END, SnapshotEnd(5, 0, 0).encode(), 0),
         frame(FrameKind.ACK, ReplicationAck(pair.epochs[2], 1, False, True).encode(), 2**40),
         frame(FrameKind.ACK, ReplicationAck(77, 1, True, True).encode(), 0),
@@ -78,7 +78,9 @@ def hostile(pair: ManualCluster) -> list[Frame]:
         frame(FrameKind.DATA, data(good), sender=9),
         frame(FrameKind.DATA, data(good), destination=9),
         frame(FrameKind.BYE, b"", destination=1),
-        frame(FrameKind.SNAPSHOT, encode_records(SNAPSHOT_HEAD.pack(5), [(77, b"key", b"x")])),
+        frame(
+            FrameKind.SNAPSHOT, encode_records(SNAPSHOT_HEADER_STRUCT.pack(5), [(77, b"key", b"x")])
+        ),
         frame(FrameKind.DATA, data(good, (DESTINATIONS, b"", good[2]))),
     ]
 

@@ -8,7 +8,7 @@ from proxy.cluster.digests import CHECKSUMS_BYTES
 from proxy.cluster.frames import Frame, Record, encode_records
 from proxy.cluster.merge import encode_live_record
 from proxy.cluster.messages import (
-    SNAPSHOT_HEAD,
+    SNAPSHOT_HEADER_STRUCT,
     FrameKind,
     Hello,
     SnapshotEnd,
@@ -89,7 +89,7 @@ class Scripted(ManualCluster):
         """Return node 1's current donor and the header that its snapshot frames must have."""
         pull = self.clusters[1].anti_entropy.incoming
         assert pull is not None
-        return pull.source_node, SNAPSHOT_HEAD.pack(pull.request_id)
+        return pull.source_node, SNAPSHOT_HEADER_STRUCT.pack(pull.request_id)
 
     def give(self, number: int, *records: Record) -> None:
         donor, head = self.asked()
@@ -97,7 +97,9 @@ class Scripted(ManualCluster):
 
     def end(self, frames: int, *records: Record) -> None:
         donor, head = self.asked()
-        end = SnapshotEnd(*SNAPSHOT_HEAD.unpack(head), len(records), snapshot_checksum([*records]))
+        end = SnapshotEnd(
+            *SNAPSHOT_HEADER_STRUCT.unpack(head), len(records), snapshot_checksum([*records])
+        )
         self.say(FrameKind.SNAPSHOT_END, donor, 1, end.encode(), frames)
 
 
@@ -169,7 +171,7 @@ def test_snapshot_is_accepted_only_in_order_and_complete(frames):
     nodes.stores[1].commit(*ONE, "edge")
     nodes.clusters[1].resync_now(nodes.now)
     nodes.answers()
-    (question,) = SNAPSHOT_HEAD.unpack(nodes.asked()[1])
+    (question,) = SNAPSHOT_HEADER_STRUCT.unpack(nodes.asked()[1])
     nodes.give(1, OTHER)
     nodes.give(0, ONE)
     assert nodes.answers() == ["2 SYNC_ACK gap"]

@@ -199,7 +199,7 @@ def played(nodes: str, *lines: str) -> str:
             out += [line, fill(talk.do(line), WIDTH, initial_indent="  ", subsequent_indent="  ")]
     for number, cluster in sorted(talk.clusters.items()):
         counted = sorted((+cluster.wire.counters).items())
-        ago = talk.wall(number) - cluster.replication.stable_ms
+        ago = talk.wall(number) - cluster.replication.replicated_until_ms
         settled = f"settled {ago} ms ago" if ago < WALL else "nothing settled"
         words = [f"{name} {count}" for name, count in counted] + [settled]
         out.append(f"  {number}: " + " ".join(words))

@@ -13,7 +13,7 @@ from tests.support.convert.conversion import ROUTE, body, convert_text
 from workers.convert import command, generated_tests, preprocessor, reading
 from workers.convert.code import (
     BOOL,
-    COMPARED,
+    COMPARISON_PRECEDENCE,
     PythonExpression,
     logical_and,
     logical_or,
@@ -23,7 +23,7 @@ from workers.convert.code import (
     split_outside_brackets,
 )
 from workers.convert.layout import IfNode, LineNode, PythonFunctionWriter, wrap_statement
-from workers.convert.policy import HELPERS, IMPORTS
+from workers.convert.policy import HELPER_SOURCES, IMPORTS
 from workers.convert.reading import MAX_SCRIPT_BYTES
 from workers.convert.scope import RESERVED_NAMES
 from workers.convert.settings import format_toml
@@ -114,7 +114,7 @@ def test_directory_is_rejected_as_a_script(tmp_path):
 
 
 def test_endless_m4_run_times_out(tmp_path, monkeypatch):
-    monkeypatch.setattr(reading, "M4_SECONDS", 0.01)
+    monkeypatch.setattr(reading, "M4_TIMEOUT_S", 0.01)
     with pytest.raises(SipherdError, match="m4 timed out"):
         convert_text(tmp_path, "define(`A', `A')A\n")
 
@@ -150,7 +150,7 @@ def test_exponential_includes_are_limited(tmp_path, monkeypatch):
 
 def test_quoted_text_and_side_effects_are_not_simplified():
     def compared(text):
-        return PythonExpression(text, BOOL, COMPARED)
+        return PythonExpression(text, BOOL, COMPARISON_PRECEDENCE)
 
     assert split_outside_brackets("""a == b'"' or b""", (" or ",)) == ["""a == b'"'""", " or b"]
     assert negate_expression(compared('f("a == b") is x')).text == 'not f("a == b") is x'
@@ -329,6 +329,8 @@ modparam("tls_mgm", "private_key", "[default]{tmp_path}/b.pem")
 
 def test_names_used_by_policy_helpers_are_reserved():
     """No variable or route of a script may shadow them."""
-    table = symtable.symtable("\n\n".join(HELPERS.values()), "helpers", "exec")
+    table = symtable.symtable("\n\n".join(HELPER_SOURCES.values()), "helpers", "exec")
     found = {name for each in table.get_children() for name in each.get_globals()}
-    assert {name for name in {*HELPERS, *IMPORTS, *found} if name.islower()} <= RESERVED_NAMES
+    assert {
+        name for name in {*HELPER_SOURCES, *IMPORTS, *found} if name.islower()
+    } <= RESERVED_NAMES

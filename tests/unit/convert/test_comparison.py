@@ -15,7 +15,7 @@ from workers.convert import stage
 from workers.convert.comparison import (
     ComparisonPlan,
     _example_number,
-    build_plan,
+    build_comparison_plan,
     compare_servers,
     prepare_original_script,
     write_loadable_script,
@@ -23,12 +23,12 @@ from workers.convert.comparison import (
 from workers.convert.conversion import convert_script
 from workers.convert.differences import find_differences
 from workers.convert.preprocessor import Preprocessor
-from workers.convert.scenarios import MAX_STEPS, Captured, Flow, Scenario, ScenarioPlayer
+from workers.convert.scenarios import MAX_STEPS, CapturedMessage, Flow, Scenario, ScenarioPlayer
 from workers.testing.policy_kit import PolicyKit
 
 BOB = "sip:bob@192.0.2.50"
 FLOW = Flow("udp", ("192.0.2.50", 5060), ("192.0.2.100", 5060))
-INVITE = Captured(
+INVITE = CapturedMessage(
     FLOW,
     b"INVITE sip:1@a SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.100;branch=z9hG4bK1\r\n"
     b"Record-Route: <sip:192.0.2.100;lr>\r\nFrom: <sip:a@b>;tag=1\r\nTo: <sip:1@a>\r\n"
@@ -82,7 +82,7 @@ def test_scenario_ends_if_the_server_retries_for_ever(tmp_path):
     assert len(play(tmp_path, "while True: await request.relay()", scenario)) <= MAX_STEPS
 
 
-def edited(old: bytes, new: bytes) -> Captured:
+def edited(old: bytes, new: bytes) -> CapturedMessage:
     assert old in INVITE.data
     return INVITE._replace(data=INVITE.data.replace(old, new))
 
@@ -144,7 +144,7 @@ def test_example_number_is_derived_from_a_pattern(pattern, number):
 def plan_of(folder: Path, script: str) -> ComparisonPlan:
     file = folder / "kamailio.cfg"
     file.write_text(script)
-    return build_plan(convert_script(file, {}), Preprocessor(file, {}).lines)
+    return build_comparison_plan(convert_script(file, {}), Preprocessor(file, {}).lines)
 
 
 def test_plan_covers_the_numbers_methods_and_addresses_of_the_script(tmp_path):

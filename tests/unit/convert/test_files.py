@@ -18,9 +18,13 @@ import pytest
 from tests.support.convert.condensed_output import USUAL, WIDTH, folded, section_of, statements
 from tests.support.convert.conversion import REFUSAL, convert_text, lint_errors
 from tests.support.recorded import recorded, sections
-from workers.convert.conversion import NO_ADDRESS, NOTE_UNSUPPORTED, ROUTE_REFUSED
+from workers.convert.conversion import (
+    NOTE_NO_LISTEN_ADDRESS,
+    NOTE_PRELOADED_ROUTE,
+    NOTE_UNSUPPORTED,
+)
 from workers.convert.report import GENERAL_DIFFERENCES
-from workers.convert.runtime_source import HELPERS
+from workers.convert.runtime_source import HELPER_SOURCES
 
 FILES = Path(__file__).parent / "files.txt"
 MAIN = re.compile(r"\b(?:request_)?route *\{")
@@ -45,8 +49,8 @@ def shown(folder: Path, title: str, files: str) -> str:
         report = re.split("Carried over:|Nothing to do:", report)[0]
         report = re.sub("For you to decide.*|The conversion is.*|\n      .*", "", report)
     policy = re.sub(r"(?m)^(?:from|import) .*", "", made.files["routing.py"].split('"""', 2)[2])
-    remarks = NO_ADDRESS, NOTE_UNSUPPORTED, ROUTE_REFUSED, GENERAL_DIFFERENCES
-    for usual in (*USUAL, REFUSAL, *remarks, *HELPERS.values()):
+    remarks = NOTE_NO_LISTEN_ADDRESS, NOTE_UNSUPPORTED, NOTE_PRELOADED_ROUTE, GENERAL_DIFFERENCES
+    for usual in (*USUAL, REFUSAL, *remarks, *HELPER_SOURCES.values()):
         report, settings, policy = (each.replace(usual, "") for each in (report, settings, policy))
     tables = [
         section_of(each, WIDTH) if " = " in each else each for each in settings.split("\n\n")[1:]

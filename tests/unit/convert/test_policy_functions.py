@@ -11,8 +11,8 @@ import sipherd
 from tests.support.convert.conversion import ROUTE, convert_text
 from tests.support.convert.converted_policy import GATEWAY, converted_kit
 from workers.convert.calls import HANDLERS
-from workers.convert.mappings import FUNCTION_MAP, FUNCTIONS
-from workers.convert.runtime_source import HELPERS, IMPORTS
+from workers.convert.mappings import FUNCTION_MAP, FUNCTION_TABLE_TEXT
+from workers.convert.runtime_source import HELPER_SOURCES, IMPORTS
 from workers.convert.value_functions import VALUE_FUNCTIONS
 from workers.policy_kit import PolicyKit
 
@@ -20,7 +20,7 @@ from workers.policy_kit import PolicyKit
 @pytest.fixture(scope="module")
 def names() -> dict[str, Any]:
     found: dict[str, Any] = {}
-    exec("\n".join(["import sipherd", *IMPORTS.values(), *HELPERS.values()]), found)
+    exec("\n".join(["import sipherd", *IMPORTS.values(), *HELPER_SOURCES.values()]), found)
     return found
 
 
@@ -56,7 +56,9 @@ def test_helper_functions_return_the_expected_values(names, asked, answer):
 
 
 def test_every_function_has_one_row_and_every_handler_is_used():
-    lines = [line.partition(" (")[0] for line in FUNCTIONS.split("\n") if line.startswith(" ")]
+    lines = [
+        line.partition(" (")[0] for line in FUNCTION_TABLE_TEXT.split("\n") if line.startswith(" ")
+    ]
     listed = [name for line in lines for name in line.split() if name != "$rc"]
     assert sorted(listed) == sorted(FUNCTION_MAP)
     assert not FUNCTION_MAP.keys() & VALUE_FUNCTIONS.keys()

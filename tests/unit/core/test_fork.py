@@ -160,7 +160,7 @@ def test_ringing_time_starts_at_first_180(tmp_path):
     for pause, status in (("0", "179"), ("1", "180"), ("3", "180")):
         flow.wait(pause)
         flow.reply("bob", status)
-    assert branch.rang_at == flow.world.now - 3
+    assert branch.ringing_since == flow.world.now - 3
 
 
 def test_many_unusable_targets_yield_one_failure_response(tmp_path):

@@ -129,7 +129,7 @@ def test_registration_refresh_has_priority_over_new_requests(world, alice, bob):
 def test_request_queued_too_long_is_dropped(world, alice):
     shedder = world.worker.shedder
     shedder.active = True
-    shedder.late_before_ns = shedder.aged_before_ns = 5_000
+    shedder.reject_cutoff_ns = shedder.serve_cutoff_ns = 5_000
     data = alice.request("OPTIONS", "sip:example.com")
     world.core.receive_batch([(0, ALICE.sockaddr, 4_999, data), (0, ALICE.sockaddr, 5_000, data)])
     assert [one.line for one in world.collect()] == ["200 OK"]

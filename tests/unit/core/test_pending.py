@@ -16,9 +16,9 @@ from proxy.constants import INTERNAL_LISTENER
 from proxy.core.pending import TIMED_OUT, Pending, round_timeout
 from proxy.core.request import Outcome
 from proxy.features.lookups.http_lookup import (
-    ANSWERED,
-    FAILURES,
-    TOO_LARGE,
+    FAILURE_TEXTS,
+    LOOKUP_OK,
+    RESPONSE_TOO_LARGE,
     HttpLookupClient,
     HttpLookupRequest,
     HttpResult,
@@ -214,10 +214,12 @@ def test_http_get_returns_matching_result_once(tmp_path):
     asking.world.deliver(invite(1), PHONE)
     (question,) = asking.questions
     assert question == HttpLookupRequest((7 << 32) + 1, 3, 500, URL)
-    asking.lookups.on_result(encode_http_result(question.lookup_id + 1, 200, ANSWERED, b"not ours"))
+    asking.lookups.on_result(
+        encode_http_result(question.lookup_id + 1, 200, LOOKUP_OK, b"not ours")
+    )
     assert asking.answers == []
     for body in (b'{"x": 1}', b"again"):
-        asking.lookups.on_result(encode_http_result(question.lookup_id, 200, ANSWERED, body))
+        asking.lookups.on_result(encode_http_result(question.lookup_id, 200, LOOKUP_OK, body))
     (answer,) = asking.answers
     assert (answer.ok, answer.json(), answer.failure) == (True, {"x": 1}, "")
     assert [sent.line for sent in asking.world.collect()] == ["486 Busy Here"]
@@ -255,7 +257,7 @@ def test_timed_out_lookup_is_discarded(tmp_path):
     assert asking.answers == [HttpResult(failure="no answer in time")]
     assert asking.lookups.pending == {}
     assert asking.world.count("sipherd:lookup_failures") == 1
-    asking.lookups.on_result(encode_http_result(asking.questions[0].lookup_id, 200, ANSWERED))
+    asking.lookups.on_result(encode_http_result(asking.questions[0].lookup_id, 200, LOOKUP_OK))
 
 
 @pytest.mark.parametrize("what_is_full", ["the ring", "those who wait"])
@@ -280,9 +282,11 @@ def test_only_2xx_http_status_is_ok(status, ok):
 def test_lookup_failure_has_a_description(tmp_path):
     asking = HttpGetScenario(tmp_path)
     asking.world.deliver(invite(1), PHONE)
-    asking.lookups.on_result(encode_http_result(asking.questions[0].lookup_id, 0, TOO_LARGE))
+    asking.lookups.on_result(
+        encode_http_result(asking.questions[0].lookup_id, 0, RESPONSE_TOO_LARGE)
+    )
     (answer,) = asking.answers
-    assert (answer.ok, answer.failure) == (False, FAILURES[TOO_LARGE])
+    assert (answer.ok, answer.failure) == (False, FAILURE_TEXTS[RESPONSE_TOO_LARGE])
     assert answer.json("nothing") == "nothing"
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.core.policy_errors import (
-    TRACE_CHARACTERS,
+    MAX_TRACEBACK_CHARACTERS,
     PolicyErrors,
     policy_error_location,
     should_log_occurrence,
@@ -256,9 +256,9 @@ def test_error_is_identified_and_logged_by_its_last_frames() -> None:
         assert raised.traceback[-1].locals == {}
     told = [(times, len(trace), trace[-16:], place) for times, trace, place in noted]
     assert told == [
-        (1, TRACE_CHARACTERS, "line 7, in down\n", f"{script}:7"),
+        (1, MAX_TRACEBACK_CHARACTERS, "line 7, in down\n", f"{script}:7"),
         (2, 0, "", f"{script}:7"),
-        (1, TRACE_CHARACTERS, "line 6, in down\n", f"{script}:6"),
+        (1, MAX_TRACEBACK_CHARACTERS, "line 6, in down\n", f"{script}:6"),
     ]
 
 

@@ -34,9 +34,9 @@ from proxy.dialog.route_set import has_contact_uri
 from proxy.dialog.rules import DialogTrackingSettings, parse_dialog_flag_letters
 from proxy.dialog.session_timers import SessionTimer, encode_session_timers
 from proxy.dialog.states import (
+    DIALOG_TRANSITIONS,
     END_REASON_TEXTS,
     EVENT_COUNT,
-    TABLE,
     DialogEvent,
     DialogState,
     EndReason,
@@ -51,7 +51,7 @@ from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.errors import PolicyAborted, ProfileUnknown, TableFull
 from proxy.features.dialog_tracking.call_tracker import end_early_legs
 from proxy.limits import counters as ids
-from proxy.shm.dialog_table import ID_BLOCK, DialogTable
+from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.layout import CACHE_LINE_BYTES, HEADER_BYTES
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.process_table import ProcessTable
@@ -123,7 +123,7 @@ def test_dialog_id_consists_of_counter_epoch_and_node(hands):
     store, epoch = hands.tracker(0, node=0xABCD).store, hands.table.id_epoch()
     assert store.new_dialog_id()[8:] == epoch.to_bytes(4, "little") + b"\xcd\xab\0\0"
     theirs = hands.other.store.new_dialog_id()
-    assert theirs[:8] not in {store.new_dialog_id()[:8] for _ in range(ID_BLOCK)}
+    assert theirs[:8] not in {store.new_dialog_id()[:8] for _ in range(DIALOG_IDS_PER_BLOCK)}
 
 
 def test_dialog_and_record_format_the_dialog_id_identically(hands):
@@ -801,7 +801,7 @@ def test_race_between_2xx_and_cancel_is_flagged(hands):
     dialog = hands.create()
     dialog.cancelled = True
     dialog.on_answer(response(200), b"s:2", b"192.0.2.2:5060")
-    assert dialog.record().flags == at.RACE | at.CANCELLED
+    assert dialog.record().flags == at.CANCEL_RACE | at.CANCELLED
     hands.one.match_dialog(in_dialog_request(b"ACK", 1)).on_ack()
     with pytest.raises(PolicyAborted):
         hands.other.create(invite(), b"s:1")
@@ -1133,7 +1133,7 @@ def test_sweep_keeps_member_whose_dialog_shares_a_hash_bucket(hands):
 
 
 def test_sweep_frees_member_slot_of_worker_that_crashed_during_join(hands):
-    arena, first = hands.members.arena, hands.members.members_at
+    arena, first = hands.members.arena, hands.members.members_offset
     arena.put_u32(first, 1 << 31 | 1)  # claimed for the first group
     assert DialogSweep(hands.other).remove_stale_profile_members() == 0
     assert arena.u32(first) == 0
@@ -1234,8 +1234,8 @@ def test_gauges_track_dialog_states(hands):
 
 @pytest.mark.parametrize("state", DialogState)
 def test_state_table_lists_every_state_and_event(state):
-    assert set(TABLE[state]) == set(DialogEvent)
-    for event, to in TABLE[state].items():
+    assert set(DIALOG_TRANSITIONS[state]) == set(DialogEvent)
+    for event, to in DIALOG_TRANSITIONS[state].items():
         assert flatten_transitions()[state * EVENT_COUNT + event] == (to or 0)
 
 
@@ -1256,7 +1256,9 @@ def test_state_table_lists_every_state_and_event(state):
     ],
 )
 def test_state_transitions_per_event(event, states):
-    assert {int(s): int(to) for s in DialogState if (to := TABLE[s][event]) is not None} == states
+    assert {
+        int(s): int(to) for s in DialogState if (to := DIALOG_TRANSITIONS[s][event]) is not None
+    } == states
 
 
 def test_every_end_reason_has_a_text():
@@ -1442,11 +1444,11 @@ def test_dialog_due_for_another_reason_is_not_pinged(after):
 
 
 def test_cancel_race_ends_call_only_with_end_on_race_flag():
-    record = confirmed_record(at.RACE | at.END_ON_RACE)
+    record = confirmed_record(at.CANCEL_RACE | at.END_ON_CANCEL_RACE)
     assert record.next_check_at == T0 + 5
     assert due_end_reason(record, T0 + 4, EVERY) == EndReason.NONE
     assert due_end_reason(record, T0 + 5, EVERY) == EndReason.SIP_RACE_CONDITION
-    assert due_end_reason(confirmed_record(at.RACE), T0 + 5, EVERY) == EndReason.NONE
+    assert due_end_reason(confirmed_record(at.CANCEL_RACE), T0 + 5, EVERY) == EndReason.NONE
 
 
 def test_requested_termination_is_due_immediately_in_any_state():

@@ -46,7 +46,7 @@ def test_answered_call_is_stored_once_and_found_by_each_key(
     assert [add_answered_call(history.ring, body), history.add(event)] == [True, False]
     later = event._replace(at_ms=event.at_ms + 1)  # another call with the same key
     assert history.add(later)
-    assert list(history.newest_events_in_category(EventCategory.CARRIED)) == [later, event]
+    assert list(history.newest_events_in_category(EventCategory.GATEWAY_CALLS)) == [later, event]
     for name in event.search_keys:
         assert history.search(name, 9) == [later, event]
 

@@ -22,7 +22,7 @@ from proxy.dialog.cseq_shift import (
 )
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.local_requests import (
-    HEADER_LINES,
+    HEADER_LINES_PATTERN,
     RequestContent,
     build_in_dialog_request,
     routing_to_party,
@@ -146,7 +146,7 @@ def test_rfc2543_party_has_no_tag():
 
 def test_only_complete_header_lines_are_accepted():
     for lines in (b"X-Why: 1\r\n", b"Reason: Q.850;cause=16\r\nX-Why:\r\n"):
-        assert HEADER_LINES.fullmatch(lines)
+        assert HEADER_LINES_PATTERN.fullmatch(lines)
     for lines in (
         b"",
         b"X-Why: 1",
@@ -155,7 +155,7 @@ def test_only_complete_header_lines_are_accepted():
         b"X: \0\r\n",
         b"X: 1\n\r\n",
     ):
-        assert not HEADER_LINES.fullmatch(lines)
+        assert not HEADER_LINES_PATTERN.fullmatch(lines)
 
 
 # -- CSeq shifting: with locally generated requests inserted, CSeq still increases (§12.2.2) ------

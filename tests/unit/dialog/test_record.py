@@ -146,7 +146,7 @@ def test_record_may_exceed_64_kib():
     last.contact = b"sip:\n"
     assert not is_valid_dialog_record(encode(record))
     beyond = bytearray(payload)
-    beyond[leg + layout.LEG_AT_STRINGS + 2] += 1
+    beyond[leg + layout.LEG_STRINGS_OFFSET + 2] += 1
     assert not is_record_well_formed(bytes(beyond))
     assert DialogCodec().is_valid_body(
         bytes(make_dialog_tombstone(encode(replace(record, state=5))))
@@ -249,7 +249,7 @@ def test_legs_with_overlapping_strings_are_rejected():
     """Changing one leg's strings would corrupt those of the other leg."""
     payload = bytearray(encode(DialogRecord(KEY, callees=[Leg(b"a", state=2)] * 2)))
     assert is_valid_dialog_record(bytes(payload))
-    payload[layout.HEADER_BYTES + layout.LEG_AT_STRINGS] += 1
+    payload[layout.HEADER_BYTES + layout.LEG_STRINGS_OFFSET] += 1
     assert not is_valid_dialog_record(bytes(payload))
 
 

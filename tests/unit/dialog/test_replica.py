@@ -329,7 +329,7 @@ def test_codec_reports_record_version():
 
 
 def test_tombstone_keeps_only_identity_and_end_of_call():
-    full = ended(flags=at.RACE, invite_branch_hash=77)
+    full = ended(flags=at.CANCEL_RACE, invite_branch_hash=77)
     grave = bytes(make_dialog_tombstone(full))
     assert len(grave) == at.HEADER_BYTES
     assert FORM.is_valid_body(grave)
@@ -338,7 +338,7 @@ def test_tombstone_keeps_only_identity_and_end_of_call():
     left, was = decode(KEY, grave), decode(KEY, full)
     assert (left.did, left.version, left.created_ms) == (was.did, was.version, was.created_ms)
     assert (left.answered_ms, left.end_reason, left.invite_branch_hash) == (was.answered_ms, 1, 77)
-    assert left.flags == at.RACE | at.CDR_STARTED | at.CDR_WRITTEN
+    assert left.flags == at.CANCEL_RACE | at.CDR_STARTED | at.CDR_WRITTEN
     assert (left.profiles, left.callees, left.from_uri) == ([], [], b"")
     assert left.next_check_at == at.NEVER
     hung_up = Leg(b"to", state=DialogState.DELETED, flags=at.LEG_HAS_BYE)
@@ -395,7 +395,7 @@ def leg_with(**more: Any) -> bytes:
         spoilt(at.AT_STATE, 6),
         spoilt(at.HEADER_BYTES + at.LEG_LENGTHS + 2 * at.LEG_EXTENSIONS, 9_999),
         # overlaps the strings of other fields
-        spoilt(at.HEADER_BYTES + at.LEG_BYTES + at.LEG_AT_STRINGS, 0),
+        spoilt(at.HEADER_BYTES + at.LEG_BYTES + at.LEG_STRINGS_OFFSET, 0),
         leg_with(route_set=b"<sip:p;lr>\nRoute: <sip:q>"),
         leg_with(tag=b"t" * (bounds.TAG_BYTES + 1)),
         leg_with(destination=b"\x7f"),
@@ -460,7 +460,7 @@ def test_leg_overlapping_extension_fields_of_another_is_rejected():
     first = Leg(b"x", unknown=[(b"colour", b"red")])
     whole = bytearray(body(callees=[first, Leg(b"to")]))
     assert FORM.is_valid_body(bytes(whole))
-    whole[at.HEADER_BYTES + at.LEG_BYTES + at.LEG_AT_STRINGS] -= 1
+    whole[at.HEADER_BYTES + at.LEG_BYTES + at.LEG_STRINGS_OFFSET] -= 1
     assert not FORM.is_valid_body(bytes(whole))
     assert not FORM.is_valid_body(body(callees=[first]).replace(b"\x06colour", b"\x60colour"))
 

@@ -23,9 +23,9 @@ from proxy.dialog.opensips_fields import (
 )
 from proxy.dialog.rows import (
     COLUMN_WIDTHS,
+    MAX_VARS_COLUMN_BYTES,
     OPENSIPS_REQUIRED_FLAGS,
     RECORD_VARIABLE,
-    VARS_BYTES,
     ascii_only_row,
     dialog_record_from_row,
     dialog_row,
@@ -180,7 +180,7 @@ def test_column_changed_by_opensips_overrides_stored_record():
     found = dialog_record_from_row(dialog_row(up(variables={})) | changed)
     assert found.variables.pop(OPENSIPS_DATA_VARIABLE), "whose profile it is"
     record = up(variables={}, version=0, state=5, timeout_at=1_800_000_000, lifetime_s=100_000_005)
-    record.profiles, record.flags = [(b"caller", b"bob")], at.PING_CALLER | at.RACE
+    record.profiles, record.flags = [(b"caller", b"bob")], at.PING_CALLER | at.CANCEL_RACE
     caller, leg = record.caller, record.callees[1]
     caller.contact, caller.route_set = b"sip:a@192.0.2.77", b"<sip:p8;lr>"
     leg.contact, leg.route_set, leg.state = b"sip:b@192.0.2.77", b"<sip:p9;lr>", 5
@@ -386,14 +386,14 @@ def test_vars_never_exceeds_column_size():
     record.flags, record.caller.sdp = 0, b"s" * 2_000
     for size in range(0, 4_096, 100):
         record.callees[0].sdp = b"s" * size
-        assert len(dialog_row(record)["vars"]) <= VARS_BYTES
+        assert len(dialog_row(record)["vars"]) <= MAX_VARS_COLUMN_BYTES
     assert stored(record).callees == [Leg(b"t0")], "of those who only ring the first stays"
     sizes = set()
     for size in range(40_500, 42_500, 20):  # size of a field that cannot be omitted
         record.transfer_state = b"p" * size
         with suppress(CorruptRecord):
             sizes.add(len(dialog_row(record)["vars"]))
-    assert VARS_BYTES - 50 < max(sizes) <= VARS_BYTES
+    assert MAX_VARS_COLUMN_BYTES - 50 < max(sizes) <= MAX_VARS_COLUMN_BYTES
 
 
 def test_large_call_is_stored_without_sdp():
@@ -404,7 +404,7 @@ def test_large_call_is_stored_without_sdp():
     ]
     record.callees[0].state = DialogState.EARLY
     row = dialog_row(record)
-    assert len(row["vars"]) <= VARS_BYTES
+    assert len(row["vars"]) <= MAX_VARS_COLUMN_BYTES
     found = dialog_record_from_row(row)
     expected = deepcopy(record)
     for side in (expected.caller, *expected.callees):

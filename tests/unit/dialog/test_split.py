@@ -13,7 +13,7 @@ from proxy.dialog.call_detail import build_cdr
 from proxy.dialog.clock_steps import SteadyClock
 from proxy.dialog.cseq_shift import allocate_cseq
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.peer_sync import PeerSyncMarks
+from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, EndReason
@@ -346,7 +346,7 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
     pair.hang_up(pair.one)
     pair.wait(7)
     assert [node.sweep.sweep_tombstones(1 << 63, 1 << 63) for node in pair.nodes] == [1, 1]
-    marks = PeerSyncMarks(pair.one.table)
+    marks = PeerSyncTimes(pair.one.table)
     marks.on_synced(WALL_MS + 90_000, WALL_MS + 30_000, 2)
     mark_table_complete(pair.one.table, WALL_MS / 1_000 + (100 if has_lost_records else -100))
     assert marks.complete_before_ms(3) == 0, "a new peer brings calls of its own"
@@ -360,7 +360,7 @@ def test_restored_node_does_not_bring_an_ended_call_back(pair, has_lost_records)
 
 def test_full_table_keeps_the_ends_that_an_absent_peer_needs(pair):
     pair.ring()
-    PeerSyncMarks(pair.one.table).on_synced(pair.one.store.wall_ms, 0, 0)
+    PeerSyncTimes(pair.one.table).on_synced(pair.one.store.wall_ms, 0, 0)
     pair.split()
     pair.one.dialog().on_failure(486)
     pair.wait(6)

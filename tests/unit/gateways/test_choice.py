@@ -10,14 +10,19 @@ import pytest
 
 from proxy.errors import ShmError, TableFull
 from proxy.gateways import health
-from proxy.gateways.choice import FREE, LISTED, WEIGHT, GatewaySelector
+from proxy.gateways.choice import (
+    ORDER_AS_LISTED,
+    ORDER_BY_FREE_CAPACITY,
+    ORDER_BY_WEIGHT,
+    GatewaySelector,
+)
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet
 from proxy.shm.gateway_table import (
     CALLS_ATTEMPTED,
     CHANGED_AT,
     DISABLED,
     DOWN,
-    OTHER_CODES,
+    OTHER_STATUS_FAILURES,
     GatewayTable,
 )
 
@@ -60,28 +65,36 @@ def first(
 
 def test_traffic_follows_weights_also_when_a_gateway_is_down(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=2, c=1)
-    drawn = Counter(first(table, members, WEIGHT) for _ in range(4_000))
+    drawn = Counter(first(table, members, ORDER_BY_WEIGHT) for _ in range(4_000))
     assert 1_800 < drawn["b"] < 2_200
     assert 850 < drawn["c"] < 1_150
     health.set_gateway_health(table, members[2].row, True, b"", NOW)
-    drawn = Counter(first(table, members, WEIGHT) for _ in range(3_000))
+    drawn = Counter(first(table, members, ORDER_BY_WEIGHT) for _ in range(3_000))
     assert 1_850 < drawn["b"] < 2_150
     assert "c" not in drawn
 
 
 def test_least_loaded_gateway_is_first_and_ties_are_spread(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1)
-    assert first(table, members, FREE, {"a": 50, "b": 10, "c": 70}) == "b"
-    assert len({first(table, members, FREE) for _ in range(100)}) == 3
+    assert first(table, members, ORDER_BY_FREE_CAPACITY, {"a": 50, "b": 10, "c": 70}) == "b"
+    assert len({first(table, members, ORDER_BY_FREE_CAPACITY) for _ in range(100)}) == 3
     members.append(gateway(table, "small", calls=10))
     for calls, chosen in ((8, "a"), (1, "small")):
-        assert first(table, members, FREE, {"a": 50, "b": 60, "c": 70, "small": calls}) == chosen
+        assert (
+            first(
+                table, members, ORDER_BY_FREE_CAPACITY, {"a": 50, "b": 60, "c": 70, "small": calls}
+            )
+            == chosen
+        )
     members.append(gateway(table, "single", calls=1))
-    assert first(table, members[::4], FREE, {"a": 1}) == "single"
+    assert first(table, members[::4], ORDER_BY_FREE_CAPACITY, {"a": 1}) == "single"
 
 
 def test_failover_picks_least_loaded_remaining_gateway(table: GatewayTable) -> None:
-    members, load = GatewaySet(gateways(table, a=1, b=1, c=1), FREE), {"a": 70, "b": 10, "c": 50}
+    members, load = (
+        GatewaySet(gateways(table, a=1, b=1, c=1), ORDER_BY_FREE_CAPACITY),
+        {"a": 70, "b": 10, "c": 50},
+    )
     selection = GatewaySelector(
         members, table, lambda: 0.0, lambda gateway: load[gateway.name], NOW
     )
@@ -90,17 +103,17 @@ def test_failover_picks_least_loaded_remaining_gateway(table: GatewayTable) -> N
 
 def test_weight_scales_load_of_gateway_without_capacity(table: GatewayTable) -> None:
     members = [gateway(table, f"w{weight}", weight=weight) for weight in (0, 1, 3)]
-    assert first(table, members, FREE, {"w0": 2, "w1": 2, "w3": 3}) == "w3"
+    assert first(table, members, ORDER_BY_FREE_CAPACITY, {"w0": 2, "w1": 2, "w3": 3}) == "w3"
 
 
 def test_removing_a_gateway_remaps_only_its_own_keys(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1, d=1)
     keys = [b"user%d" % number for number in range(2_000)]
-    before = {key: first(table, members, WEIGHT, key=key) for key in keys}
+    before = {key: first(table, members, ORDER_BY_WEIGHT, key=key) for key in keys}
     assert "".join(before.values())[:12] == "dbcbdcbdadac", "another version chooses the same"
     shares = Counter(before.values())
     assert all(400 < share < 600 for share in shares.values())
-    after = {key: first(table, members[:3], WEIGHT, key=key) for key in keys}
+    after = {key: first(table, members[:3], ORDER_BY_WEIGHT, key=key) for key in keys}
     assert all(after[key] == name for key, name in before.items() if name != "d")
     moved = Counter(after[key] for key, name in before.items() if name == "d")
     assert set(moved) == {"a", "b", "c"}
@@ -109,7 +122,7 @@ def test_removing_a_gateway_remaps_only_its_own_keys(table: GatewayTable) -> Non
 def test_each_gateway_is_tried_once_lowest_priority_value_first(table: GatewayTable) -> None:
     members = [gateway(table, "spare", priority=2), *gateways(table, a=1, b=1, c=1)]
     selection = GatewaySelector(
-        GatewaySet(members, LISTED), table, random.random, lambda gateway: 0, NOW
+        GatewaySet(members, ORDER_AS_LISTED), table, random.random, lambda gateway: 0, NOW
     )
     found = [selection.next_gateway(NOW) for _ in range(5)]
     assert [each and each.name for each in found] == ["a", "b", "c", "spare", None]
@@ -122,7 +135,7 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
     ]
     found = Counter[str]()
     for _ in range(100):
-        turns = GatewaySet(members, WEIGHT, first_ignores_priority=True)
+        turns = GatewaySet(members, ORDER_BY_WEIGHT, first_ignores_priority=True)
         selection = GatewaySelector(turns, table, random.random, lambda gateway: 0, NOW)
         chosen = [selection.next_gateway(NOW) for _ in members]
         found["".join(each.name for each in chosen if each)] += 1
@@ -133,7 +146,7 @@ def test_priority_sets_failover_order_when_all_gateways_share_traffic(table: Gat
 def test_all_priorities_share_traffic_also_when_a_gateway_is_down(table: GatewayTable) -> None:
     members = [gateway(table, name, priority=rank) for rank, name in enumerate("abc")]
     health.set_gateway_health(table, members[0].row, True, b"", NOW)
-    turns = GatewaySet(members, WEIGHT, first_ignores_priority=True)
+    turns = GatewaySet(members, ORDER_BY_WEIGHT, first_ignores_priority=True)
     draws = iter([0.0, 0.99])
     chosen = GatewaySelector(
         turns, table, lambda: next(draws), lambda gateway: 0, NOW
@@ -149,7 +162,9 @@ def test_gateway_with_zero_weight_gets_no_calls(
     members = gateways(table, none=0, a=1, b=1)
     if is_down:
         health.set_gateway_health(table, members[1].row, True, b"", NOW)
-    drawn = GatewaySelector(GatewaySet(members, WEIGHT), table, lambda: 0.0, lambda gateway: 0, NOW)
+    drawn = GatewaySelector(
+        GatewaySet(members, ORDER_BY_WEIGHT), table, lambda: 0.0, lambda gateway: 0, NOW
+    )
     found = drawn.next_gateway(NOW)
     assert found is not None
     assert found.name == chosen
@@ -158,7 +173,7 @@ def test_gateway_with_zero_weight_gets_no_calls(
 def test_failover_skips_gateway_disabled_in_the_meantime(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1)
     selection = GatewaySelector(
-        GatewaySet(members, LISTED), table, random.random, lambda gateway: 0, NOW
+        GatewaySet(members, ORDER_AS_LISTED), table, random.random, lambda gateway: 0, NOW
     )
     selection.next_gateway(NOW)
     table.write_u32(members[1].row, DISABLED, 1)
@@ -171,7 +186,7 @@ def test_down_gateway_is_tried_when_all_others_are_disabled(table: GatewayTable)
     members = gateways(table, off=1, down=1)
     table.write_u32(members[0].row, DISABLED, 1)
     health.set_gateway_health(table, members[1].row, True, b"", NOW)
-    assert first(table, members, LISTED) == "down"
+    assert first(table, members, ORDER_AS_LISTED) == "down"
 
 
 def test_load_is_balanced_across_100_gateways() -> None:
@@ -179,7 +194,7 @@ def test_load_is_balanced_across_100_gateways() -> None:
     members = gateways(table, **{f"g{at}": 1 for at in range(100)})
     load = Counter[str]()
     for _ in range(2_000):
-        load[first(table, members, FREE, load)] += 1
+        load[first(table, members, ORDER_BY_FREE_CAPACITY, load)] += 1
     assert len(load) == 100
     assert max(load.values()) < 27
 
@@ -189,7 +204,7 @@ def test_two_random_choices_cover_all_pairs_of_distinct_gateways(table: GatewayT
     pairs = []
     for one, other in product(range(6), range(5)):
         draws = iter([(one + 0.5) / 6, (other + 0.5) / 5])
-        free = GatewaySet(members, FREE)
+        free = GatewaySet(members, ORDER_BY_FREE_CAPACITY)
         drawn = GatewaySelector(
             free, table, lambda draws=draws: next(draws), lambda gateway: 0, NOW
         )
@@ -199,7 +214,7 @@ def test_two_random_choices_cover_all_pairs_of_distinct_gateways(table: GatewayT
 
 def test_keys_are_distributed_by_weight(table: GatewayTable) -> None:
     members = gateways(table, a=1, none=0, b=3)
-    shares = Counter(first(table, members, WEIGHT, key=b"%d" % n) for n in range(2_000))
+    shares = Counter(first(table, members, ORDER_BY_WEIGHT, key=b"%d" % n) for n in range(2_000))
     assert 1_400 < shares["b"] < 1_600
     assert "none" not in shares
 
@@ -211,7 +226,7 @@ def test_failures_are_counted_per_status_code_until_slots_run_out(healths: Gatew
         healths.count_failure(row, 400)
     codes = healths.failures_by_code(row)
     assert (codes[400], codes[401]) == (41, 1)
-    assert sum(codes.values()) + healths.read_counter(row, OTHER_CODES) == 80
+    assert sum(codes.values()) + healths.read_counter(row, OTHER_STATUS_FAILURES) == 80
     with pytest.raises(ShmError, match="no row"):
         healths.count_failure(10_000, 400)
 
@@ -249,7 +264,12 @@ def test_request_uri_without_user_stays_without_user() -> None:
 
 def test_fast_path_selection_skips_disabled_gateway(table: GatewayTable) -> None:
     members = gateways(table, a=1, b=1, c=1)
-    for order, key in ((WEIGHT, None), (FREE, None), (LISTED, None), (WEIGHT, b"room-1")):
+    for order, key in (
+        (ORDER_BY_WEIGHT, None),
+        (ORDER_BY_FREE_CAPACITY, None),
+        (ORDER_AS_LISTED, None),
+        (ORDER_BY_WEIGHT, b"room-1"),
+    ):
         usual = first(table, members, order, key=key)
         row = table.find_row(usual.encode())
         table.write_u32(row, DISABLED, 1)

@@ -9,7 +9,7 @@ import pytest
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.route_table import MAX_PREFIX_DIGITS, RouteTable
 from proxy.gateways.routes import (
-    ALWAYS,
+    ALWAYS_ACTIVE,
     BY_WEIGHT,
     Carrier,
     DynamicRouter,
@@ -21,7 +21,7 @@ from proxy.gateways.routes import (
 @pytest.mark.parametrize("is_enabled", [False, True])
 def test_command_overrides_carrier_state(is_enabled: bool) -> None:
     book = RouteTable.create_table_file(None, {(0, b"49"): b""}, 0, b"")
-    rules = [DynamicRoutingRule(1, 0, ALWAYS, "", [("gone", 1), ("#gone", 1), ("#c1", 1)])]
+    rules = [DynamicRoutingRule(1, 0, ALWAYS_ACTIVE, "", [("gone", 1), ("#gone", 1), ("#c1", 1)])]
     gateways = {"gw1": Gateway(GatewayEntry("gw1", "sip:192.0.2.1"), 0)}
     carriers = {"c1": Carrier(not is_enabled, False, "", [("gone", 1), ("gw1", 1)])}
     router = DynamicRouter(
@@ -45,7 +45,7 @@ def test_domain_specific_group_0_overrides_group_for_all_domains() -> None:
 def test_carrier_has_its_own_gateway_order(order: str, names: list[str]) -> None:
     book, rule = (
         RouteTable.create_table_file(None, {(0, b""): b""}, 0, b""),
-        DynamicRoutingRule(1, 0, ALWAYS, "", [("#c", 1)]),
+        DynamicRoutingRule(1, 0, ALWAYS_ACTIVE, "", [("#c", 1)]),
     )
     gateways = {name: Gateway(GatewayEntry(name, "sip:192.0.2.1"), 0) for name in "ab"}
     carriers = {"c": Carrier(True, False, order, [("a", 1), ("b", 9)])}
@@ -78,7 +78,7 @@ def test_second_choice_is_drawn_by_remaining_weights() -> None:
 def test_leading_plus_signs_are_ignored_in_lookup() -> None:
     book, rule = (
         RouteTable.create_table_file(None, {(7, b"49"): b""}, 0, b""),
-        DynamicRoutingRule(1, 0, ALWAYS, "", []),
+        DynamicRoutingRule(1, 0, ALWAYS_ACTIVE, "", []),
     )
     router = DynamicRouter(book, {}, {}, {}, lambda value: [rule])
     assert [router.find_rule("+" * many + "4930", 7) for many in (0, 1, 2_000)] == [

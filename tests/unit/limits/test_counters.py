@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from proxy.core.reject_reasons import COUNTERS
+from proxy.core.reject_reasons import REJECTION_COUNTERS
 from proxy.limits import counters, measures
 
 LISTS = {"MEASURES", "MEASURES_AT", "COUNT", "SL_CLASS_REPLIES", "TM_CLASS_TRANSACTIONS"}
@@ -30,7 +30,7 @@ def test_counter_columns_are_unique():
 
 def test_released_columns_do_not_move():
     """Processes of the released version keep counting in them during an upgrade."""
-    assert (measures.RECEIVED_METHOD, measures.END_COLUMN) == (256, 1_576)
+    assert (measures.RECEIVED_BY_METHOD_COLUMN, measures.END_COLUMN) == (256, 1_576)
     assert counters.BY_NAME["core:rcv_requests"] == 0
     assert counters.BY_NAME["sipherd:upgrades_failed"] == 162
     assert [counters.column_of(place) for place in (255, 256)] == [255, 1_576]
@@ -68,6 +68,6 @@ def test_every_counter_is_counted_somewhere():
     text = "\n".join(path.read_text() for path in sources if path.name != "counters.py")
     words = set(re.findall(r"\w+", text))
     by_class = {name for name in columns() if re.match(r"(SL|TM)_\dXX_", name)}
-    by_name = {name for name, column in columns().items() if column in COUNTERS.values()}
+    by_name = {name for name, column in columns().items() if column in REJECTION_COUNTERS.values()}
     assert {"SL_CLASS_REPLIES", "TM_CLASS_TRANSACTIONS"} <= words
     assert sorted(columns().keys() - words - by_class - by_name) == []

@@ -86,7 +86,7 @@ class Queue:
 @given(DELAYS, DRAWS, st.booleans())
 def test_established_traffic_is_never_shed(delays, drawn, late):
     found = pressed(delays, {INVITE: 3, OPTIONS: 1})
-    found.is_late = late
+    found.is_too_old_to_reject = late
     assert found.decide_admission(ESTABLISHED, drawn) == ADMIT
     assert found.decide_admission(REQUEST_KIND_COUNT, drawn) == ADMIT  # nor is an unknown kind
 
@@ -224,13 +224,13 @@ def test_kernel_drops_count_as_shed_requests():
 def test_under_pressure_the_oldest_requests_are_shed_first():
     found = shedder(target_delay_s=0.01, stale_after_s=0.5)
     found.set_age_cutoffs(0.2, 0.2, 10**12)
-    assert found.aged_before_ns == 0  # no pressure yet; the worker may have just started
+    assert found.serve_cutoff_ns == 0  # no pressure yet; the worker may have just started
     found.pressure = 0.1
     found.set_age_cutoffs(0.2, 0.0, 10**12)
-    assert found.aged_before_ns == 0  # a burst that one iteration has drained
+    assert found.serve_cutoff_ns == 0  # a burst that one iteration has drained
     found.set_age_cutoffs(0.2, 0.2, 10**12)
-    assert found.aged_before_ns == 10**12 - 50_000_000
-    assert found.late_before_ns == 0
+    assert found.serve_cutoff_ns == 10**12 - 50_000_000
+    assert found.reject_cutoff_ns == 0
     fates = []
     for age_ms in (0, 49, 51, 400):
         found.classify_message_age(10**12 - age_ms * 10**6)
@@ -244,8 +244,8 @@ def test_under_pressure_the_oldest_requests_are_shed_first():
         found.classify_message_age(10**12 - age_ms * 10**6)
         assert found.decide_admission(INVITE, 0xFFFFFFFF) == fate
     found.set_age_cutoffs(0.0, 0.0, 10**12)
-    assert not found.is_aged
-    assert not found.is_late
+    assert not found.is_too_old_to_serve
+    assert not found.is_too_old_to_reject
     assert found.decide_admission(INVITE, 0) == ADMIT, "nor does the lowest draw go without a share"
 
 

@@ -99,7 +99,11 @@ def test_server_that_saves_work_fails_the_row(clock, change, reason):
 def test_search_ends_just_below_the_highest_rate(clock, highest):
     server: Any = SimulatedServer(clock, "a", 40)
     server.highest_rate = highest
-    assert highest / capacity.RESOLUTION <= capacity.find_sustained_rate(server, 2.0) <= highest
+    assert (
+        highest / capacity.RATE_RESOLUTION_FACTOR
+        <= capacity.find_sustained_rate(server, 2.0)
+        <= highest
+    )
 
 
 def test_variants_of_the_tutorials_policy_can_be_derived():

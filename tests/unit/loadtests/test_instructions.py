@@ -10,8 +10,8 @@ import pytest
 
 import proxy.sip.message
 from loadtests.speed.instructions import (
+    COUNTED_BATCHES,
     OPERATIONS,
-    WAVES,
     count_interpreted_calls,
     instructions_per_operation,
     run_profiler,
@@ -65,7 +65,7 @@ def test_no_operation_exceeds_its_instruction_limit(operation, costs, tmp_path):
     cost = costs[operation]
     for run in (1, 2, 3):  # retry, because memory layout alone changes the count by about 1 %
         if cost > BOUNDS[operation]:
-            again = run_profiler([operation], WAVES, tmp_path, 1_000 * run)
+            again = run_profiler([operation], COUNTED_BATCHES, tmp_path, 1_000 * run)
             cost = min(cost, instructions_per_operation(again[operation]))
     assert cost <= BOUNDS[operation]
 

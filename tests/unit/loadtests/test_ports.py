@@ -10,7 +10,7 @@ from loadtests.machine import ports
 @pytest.fixture(autouse=True)
 def _few(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ports, "LAST", ports.FIRST + 59)
-    monkeypatch.setattr(ports, "_taken", {})
+    monkeypatch.setattr(ports, "_allocated_ports", {})
 
 
 def test_ports_are_not_reused_soon():

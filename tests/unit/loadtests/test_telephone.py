@@ -9,7 +9,7 @@ import pytest
 from loadtests.phones.agents import OutgoingCall, TrafficCounters
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.wire import (
-    RINGING_S,
+    RINGING_TIMEOUT_S,
     TRANSACTION_TIMEOUT_S,
     Dialog,
     Packet,
@@ -94,7 +94,7 @@ def test_nothing_is_retransmitted_before_it_is_due():
 def test_provisional_response_stops_invite_retransmissions():
     timers = RetransmissionTimers(0.0, is_invite=True)
     timers.on_provisional_response(1.0)
-    assert timers.next_event_time() == 1.0 + RINGING_S
+    assert timers.next_event_time() == 1.0 + RINGING_TIMEOUT_S
     assert not timers.advance_if_retransmit_due(40.0)
     assert not timers.has_timed_out(40.0)
 
@@ -154,7 +154,10 @@ def test_ack_and_bye_follow_the_route_set(call):
     assert target(parsed(invite)) == "sip:b@example.com"
     assert parsed(invite).get("content-type") == "application/sdp"
     call.acknowledge(answered(invite))
-    for text, cseq in ((call.ack, "1 ACK"), (call.dialog.request(call.line, "BYE", 2), "2 BYE")):
+    for text, cseq in (
+        (call.ack, "1 ACK"),
+        (call.dialog.request(call.phone_socket, "BYE", 2), "2 BYE"),
+    ):
         packet = parsed(text)
         assert target(packet) == "sip:b@192.0.2.2:5080"
         assert packet.all("route") == ["<sip:p1;lr>", "<sip:p2;lr>"]
@@ -175,7 +178,7 @@ def test_callee_builds_its_bye_from_the_invite(call):
     routes = "Record-Route: <sip:p2;lr>\r\nRecord-Route: <sip:p1;lr>\r\n"
     text = call.transaction.text.replace("Max-Forwards", f"{routes}Max-Forwards", 1)
     invite = Packet(text.encode())
-    bye = parsed(Dialog.for_callee(invite, "totag").request(call.line, "BYE"))
+    bye = parsed(Dialog.for_callee(invite, "totag").request(call.phone_socket, "BYE"))
     assert target(bye) == "sip:a@192.0.2.1:5070"
     assert bye.all("route") == ["<sip:p2;lr>", "<sip:p1;lr>"]
     assert bye.get("from") == f"{invite.get('to')};tag=totag"
@@ -185,7 +188,10 @@ def test_callee_builds_its_bye_from_the_invite(call):
 @pytest.mark.parametrize("method", ["ACK", "CANCEL"])
 def test_hop_by_hop_ack_and_cancel_match_the_invite(call, method):
     invite = call.transaction.text
-    sent, made = parsed(invite), parsed(build_cancel_or_failure_ack(call.line, method, invite))
+    sent, made = (
+        parsed(invite),
+        parsed(build_cancel_or_failure_ack(call.phone_socket, method, invite)),
+    )
     for name in ("via", "from", "call-id", "to"):
         assert made.get(name) == sent.get(name)
     assert target(made) == target(sent)

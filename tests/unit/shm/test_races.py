@@ -21,7 +21,7 @@ from proxy.errors import LockTimeout, TableFull
 from proxy.limits.algorithms import SBT, SECOND, TAILDROP
 from proxy.shm import slabs
 from proxy.shm.arena import BUSY, Arena
-from proxy.shm.change_reader import PUBLISH_TIMEOUT_MS, ChangeReader, make_change
+from proxy.shm.change_reader import PUBLISH_TIMEOUT_MS, ChangeReader, make_table_change
 from proxy.shm.changes import ChangeRing
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.event_ring import EventRing
@@ -29,7 +29,7 @@ from proxy.shm.flows import FlowTable
 from proxy.shm.gateway_table import GatewayTable
 from proxy.shm.group_counts import ProfileCountTracker
 from proxy.shm.history import EventCategory, EventKind, History, HistoryEvent
-from proxy.shm.inbox import FULL, QUEUED, WAKE, Inbox
+from proxy.shm.inbox import FULL, QUEUED, QUEUED_NEEDS_WAKEUP, Inbox
 from proxy.shm.location_table import LocationTable
 from proxy.shm.named_words import NamedSharedIntegers
 from proxy.shm.nonce_table import ACCEPTED, REPLAYED, NonceTable
@@ -324,8 +324,8 @@ def test_message_pushed_at_any_moment_is_found_or_wakes_the_consumer():
     for inbox, (found, sleeps), sent in interleavings(
         make, rest, lambda box: box.push(1, b"", 7, b"")
     ):
-        assert not sleeps or found or sent in (FULL, WAKE)
-        assert len([*found, *inbox.pop_batch(9)]) == (sent in (QUEUED, WAKE))
+        assert not sleeps or found or sent in (FULL, QUEUED_NEEDS_WAKEUP)
+        assert len([*found, *inbox.pop_batch(9)]) == (sent in (QUEUED, QUEUED_NEEDS_WAKEUP))
 
 
 def test_change_at_any_moment_is_seen_or_wakes_the_reader():
@@ -529,7 +529,11 @@ def test_change_during_a_poll_is_seen_by_the_next_poll(make, change, follow):
 def test_ban_survives_a_concurrent_first_packet_from_its_source():
     """One of four other sources is evicted; a source that reuses the slot is not banned."""
     empty = FloodSourceTable.create(None, 1, unit=1_000, density=9)
-    banned, *others = [n for n in range(1, 999) if empty._set_of(n) == empty._set_of(1)][:6]
+    banned, *others = [
+        n
+        for n in range(1, 999)
+        if empty._set_offset_for_source(n) == empty._set_offset_for_source(1)
+    ][:6]
     stranger = others.pop()
 
     def make() -> FloodSourceTable:
@@ -625,7 +629,7 @@ def test_skipped_change_entry_is_written_again(key):
         stands = other.begin(moment, lambda ring=ring: ring.append_change(5, key), (*STORES, "u64"))
         found = [*reader.read_changes(9, 0), *reader.read_changes(9, PUBLISH_TIMEOUT_MS)]
         other.resume()
-        assert [*found, *reader.read_changes(9, PUBLISH_TIMEOUT_MS)] == [make_change(5, key)]
+        assert [*found, *reader.read_changes(9, PUBLISH_TIMEOUT_MS)] == [make_table_change(5, key)]
         assert not reader.overrun
     assert moment > 4
 
@@ -668,18 +672,18 @@ def test_profile_sweep_spares_a_member_that_is_joining(story):
             assert members.join(key, bytes([number]) * 16, 7, 0, now)
         change = members.join if after else members.remove_member
         given = (key, bytes([before]) * 16, 7, 0, now) if after else (key, bytes(16), now)
-        other, acquire = Other(members), members._acquire
+        other, acquire = Other(members), members._lock_stripe
         stands = other.begin(store, partial(change, *given))
 
         def acquire_late(hash32: int, other: Other = other, acquire: Any = acquire) -> int:
             other.resume()
             return int(acquire(hash32))
 
-        members._acquire = acquire_late
+        members._lock_stripe = acquire_late
         for member in range(members.members):
             members.free_abandoned_slot(member)
         members.free_empty_groups(0, members.groups, now)
-        members._acquire = acquire
+        members._lock_stripe = acquire
         other.resume()
         assert (members.member_count(key, now), len(members.list_members(key))) == (after, after)
     assert store > 4

@@ -47,8 +47,8 @@ def known(*states: tuple[int, ProvisionedRecordState]) -> ProvisionedRecordIndex
 
 
 def test_change_gets_a_higher_version_regardless_of_clocks():
-    ahead = next_record_version(5_000_000, node=2, former=0)
-    assert next_record_version(1_000, node=1, former=ahead) > ahead
+    ahead = next_record_version(5_000_000, node=2, previous_version=0)
+    assert next_record_version(1_000, node=1, previous_version=ahead) > ahead
 
 
 def test_nodes_pick_the_same_of_two_concurrent_changes():
@@ -140,10 +140,15 @@ def test_every_character_of_every_column_affects_the_checksum():
 
 
 def test_loss_of_over_half_a_table_is_flagged_as_sudden():
-    assert is_mass_deletion(gone=100_000, left=0)
-    assert not is_mass_deletion(gone=100, left=100_000)
-    assert [is_mass_deletion(gone=gone, left=0) for gone in (20, 21)] == [False, True]
-    assert [is_mass_deletion(gone=1_000, left=left) for left in (999, 1_000)] == [True, False]
+    assert is_mass_deletion(deleted_count=100_000, remaining_count=0)
+    assert not is_mass_deletion(deleted_count=100, remaining_count=100_000)
+    assert [is_mass_deletion(deleted_count=gone, remaining_count=0) for gone in (20, 21)] == [
+        False,
+        True,
+    ]
+    assert [
+        is_mass_deletion(deleted_count=1_000, remaining_count=left) for left in (999, 1_000)
+    ] == [True, False]
 
 
 def test_checksums_match_those_of_other_versions():

@@ -14,7 +14,7 @@ from sqlalchemy.dialects import mysql
 
 from proxy.registrar.binding import Binding, encode
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.contact_id import MASK, contact_id, contact_ids, legacy_contact_id
+from proxy.registrar.contact_id import INT63_MASK, contact_id, contact_ids, legacy_contact_id
 from proxy.registrar.layout import BEHIND_NAT, REMOVED
 from proxy.registrar.opensips_fields import (
     NO_OPENSIPS_DATA,
@@ -22,7 +22,7 @@ from proxy.registrar.opensips_fields import (
     extract_opensips_data,
 )
 from proxy.registrar.row_differences import (
-    IN_DOUBT,
+    DIGEST_COMMIT_UNKNOWN,
     KnownDatabaseRows,
     RowChanges,
     compute_row_changes,
@@ -259,7 +259,7 @@ def test_contact_ids_are_unique_and_in_range():
     ids |= {contact_id(b"a@b%d" % n, b"sip:1") for n in range(1_000)}
     ids |= {contact_id(b"a@", b"bsip:1"), contact_id(b"a@b", b"sip:1", b"call")}
     assert len(ids) == 2_002
-    assert all(0 < each <= MASK for each in ids)
+    assert all(0 < each <= INT63_MASK for each in ids)
     assert len({each >> 14 for each in contact_ids(b"a@b", [(b"sip:1", b""), (b"x", b"")])}) == 1
 
 
@@ -601,11 +601,11 @@ def test_only_changed_bindings_are_written():
     [(b"", "example.com", AOR), (b"example.com", None, b"alice"), (b"x", "example.com", b"alice")],
 )
 def test_rows_for_opensips_without_use_domain(home, domain, name):
-    found = compute_row_changes(AOR, None, [bound()], str, by_call_id=False, home=home)
+    found = compute_row_changes(AOR, None, [bound()], str, by_call_id=False, default_domain=home)
     assert found is not None
     (row,) = found.rows_to_write
     assert (row["domain"], row["contact_id"]) == (domain, contact_id(name, b"sip:1"))
-    gone = compute_row_changes(AOR, None, [removed()], str, by_call_id=False, home=home)
+    gone = compute_row_changes(AOR, None, [removed()], str, by_call_id=False, default_domain=home)
     assert gone is not None
     assert gone.rows_to_delete == {row["contact_id"]: 5, legacy_contact_id(AOR, b"sip:1"): 5}
 
@@ -678,11 +678,11 @@ def test_all_rows_are_rewritten_after_an_in_doubt_transaction():
     )
     believed = union_of_known_rows(before, after)
     assert believed.versions_by_row_id == {ONE: 5, TWO: 9, 7: 4}
-    assert (believed.static_digest, believed.removal_version) == (IN_DOUBT, 2)
-    again = differs(make_known_rows([(TWO, 9)], IN_DOUBT), bound(b"sip:2", 9))
+    assert (believed.static_digest, believed.removal_version) == (DIGEST_COMMIT_UNKNOWN, 2)
+    again = differs(make_known_rows([(TWO, 9)], DIGEST_COMMIT_UNKNOWN), bound(b"sip:2", 9))
     assert again is not None
     assert [row["contact"] for row in again.rows_to_write] == ["sip:2"]
-    assert union_of_known_rows(None, None) == KnownDatabaseRows((), IN_DOUBT)
+    assert union_of_known_rows(None, None) == KnownDatabaseRows((), DIGEST_COMMIT_UNKNOWN)
 
 
 # The table's bindings, the rows read, and the merged result (None if unchanged).

@@ -121,7 +121,7 @@ def test_certificate_without_san_uses_its_common_name(
     client.check_hostname, client.verify_mode = False, ssl.CERT_NONE
     assert found.infos[0].host_names == names
     assert handshake_in_memory(found.server, client).getpeercert(True) == der(tmp_path / "some.crt")
-    assert found.server_contexts == [found.server, found.by_name["sip.test"]]
+    assert found.server_contexts == [found.server, found.contexts_by_host_name["sip.test"]]
 
 
 def test_sni_matches_every_san_and_prefers_exact_names_to_wildcards(

@@ -12,7 +12,7 @@ import pytest
 
 from proxy.constants import FIRST_STREAM_LISTENER, TCP, WS
 from proxy.shm import layout
-from proxy.shm.flows import NO_PROCESS, OPEN, FlowTable, FlowTables
+from proxy.shm.flows import OPEN, PROCESS_STOPPED, FlowTable, FlowTables
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.address import Address, address_with_transport, parse_address
 from proxy.transaction.layer import Outgoing
@@ -99,7 +99,7 @@ def test_datagrams_are_returned_to_the_caller() -> None:
 def test_outgoing_connection_uses_a_running_streams_process() -> None:
     """While none is running, the request cannot be sent."""
     sending = Sending(TCP)
-    sending.flows.set_process_state(NO_PROCESS)
+    sending.flows.set_process_state(PROCESS_STOPPED)
     sending.address = address_with_transport(parse_address(b"192.0.2.77", 5060), TCP)
     assert sending.goes_to(REQUEST) is None
     sending.flows.set_process_state(OPEN)
@@ -154,7 +154,7 @@ def test_message_that_is_never_resent_waits_for_a_busy_ring(way: str, monkeypatc
         time.sleep(0.03)  # simulate preemption
         ring.arena.unlock(layout.HEADER_BYTES)
 
-    monkeypatch.setattr("proxy.shm.inbox.LONG_WAIT_NS", 30_000_000_000)
+    monkeypatch.setattr("proxy.shm.inbox.LONG_LOCK_TIMEOUT_NS", 30_000_000_000)
     sending, workers, history, lost = Sending(TCP), Workers(), log([]), []
     ring = sending.mailbox.inbox if way == "to a connection" else workers.inbox
     history.set_event_inbox(ring, lambda: lost.append(way))

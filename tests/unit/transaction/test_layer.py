@@ -230,7 +230,7 @@ def test_timer_k_absorbs_late_responses(status, rings):
     bench.receive(answer(status, "MESSAGE"))
     assert client.state == TransactionState.COMPLETED
     bench.advance_to(4.9)
-    assert bench.receive(answer(status, "MESSAGE")) == MatchResult.SPARE_RESPONSE
+    assert bench.receive(answer(status, "MESSAGE")) == MatchResult.RESPONSE_AFTER_FINAL
     bench.advance_to(5)
     assert bench.empty
     assert bench.user.notes == [*[("100", 0.0)] * rings, (str(status), 0.0)]
@@ -244,7 +244,10 @@ def test_timer_g_retransmits_a_failure_and_timer_h_ends_it():
     assert bench.user.releases == 1
     assert bench.advance_to(100) == E
     assert bench.empty
-    assert tallies(bench) == {TransactionStat.ENDED + 4: 1, TransactionStat.REPEATED: len(E)}
+    assert tallies(bench) == {
+        TransactionStat.COMPLETED_BY_CLASS + 4: 1,
+        TransactionStat.RESPONSE_RESENT: len(E),
+    }
     assert len(bench.layer.timers) == 0
 
 
@@ -260,7 +263,10 @@ def test_an_ack_ends_timer_g_and_timer_i_the_transaction():
     assert bench.receive(request()) == MatchResult.ABSORBED
     bench.advance_to(6)
     assert bench.empty
-    assert tallies(bench) == {TransactionStat.ENDED + 4: 1, TransactionStat.REPEATED: 1}
+    assert tallies(bench) == {
+        TransactionStat.COMPLETED_BY_CLASS + 4: 1,
+        TransactionStat.RESPONSE_RESENT: 1,
+    }
     assert bench.receive(request("ACK")) == MatchResult.STRAY_ACK
     assert bench.receive(request()) == MatchResult.NEW_REQUEST
 
@@ -341,7 +347,7 @@ def test_timer_j_resends_the_last_response(status, rings):
     bench.note_sent()
     said = [answer(each, "MESSAGE").data for each in (100, status)]
     assert bench.sent == said[:1] * 2 * rings + said[1:] * 3
-    assert tallies(bench) == {TransactionStat.ENDED + status // 100: 1}, (
+    assert tallies(bench) == {TransactionStat.COMPLETED_BY_CLASS + status // 100: 1}, (
         "no timer of ours has repeated it"
     )
     bench.advance_to(32)

@@ -13,7 +13,7 @@ from proxy.core.signing.signer import Signer
 from proxy.sip.message import Message, parse
 from proxy.transaction.matching import TransactionEntry, TransactionTable, server_transaction_key
 from proxy.transaction.states import (
-    STIMULI,
+    STIMULI_BY_MACHINE,
     TRANSITION_TABLES,
     TransactionMachine,
 )
@@ -23,7 +23,9 @@ from proxy.transaction.timers import TimerConfig, TimerOwner, Timers
 @pytest.mark.parametrize("machine", TransactionMachine)
 def test_every_state_handles_every_stimulus(machine):
     for state, row in TRANSITION_TABLES[machine].items():
-        assert tuple(row) == STIMULI[machine] or set(row) == set(STIMULI[machine]), state
+        assert tuple(row) == STIMULI_BY_MACHINE[machine] or set(row) == set(
+            STIMULI_BY_MACHINE[machine]
+        ), state
 
 
 # -- Transaction matching -------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from workers.control.commands import CommandRegistry
 from workers.control.commands.command import INVALID_PARAMS, NOT_FOUND, CommandError, CommandGroup
 from workers.provisioning.store import Changes
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.gateways import ROUTING
+from workers.runtime.gateways import DR_GATEWAYS_TABLE
 from workers.runtime.internal_messages import InternalMessage
 from workers.runtime.user_cache import (
     CredentialInvalidation,
@@ -19,7 +19,7 @@ from workers.runtime.user_cache import (
 )
 from workers.runtime.worker_sync import sync_workers
 
-LIST_RELOADS: Final = {"domain": "domain_reload", "address": "address_reload"}
+RELOAD_COMMAND_BY_TABLE: Final = {"domain": "domain_reload", "address": "address_reload"}
 CLUSTERER_TIMEOUT_S: Final = 5.0
 
 
@@ -43,7 +43,7 @@ class Activator(CommandGroup):
             if changes.table:
                 self._reload_table(changes.table)
             if changes.names or changes.removed_users:
-                self._drop_users(changes)
+                self._invalidate_cached_users(changes)
         except CommandError as error:
             raise ActivationFailed(str(error)) from None
         finally:
@@ -52,17 +52,17 @@ class Activator(CommandGroup):
     def _reload_table(self, table: str) -> None:
         child = self._child
         self._notify_peers("", "", False, table)
-        if table in LIST_RELOADS:
-            self._commands.call(LIST_RELOADS[table], {})
+        if table in RELOAD_COMMAND_BY_TABLE:
+            self._commands.call(RELOAD_COMMAND_BY_TABLE[table], {})
             # The command can return for an older load. After the first round the first worker has
             # published the latest one, and after the second round all workers use it.
             for _ in range(2):
                 sync_workers(child, InternalMessage.SYNC_LISTS)
-        elif any(each.table == ROUTING for each in child.config.gateways.values()):
+        elif any(each.table == DR_GATEWAYS_TABLE for each in child.config.gateways.values()):
             self._commands.call("dr_reload", {})
             sync_workers(child, InternalMessage.SYNC_GATEWAYS)
 
-    def _drop_users(self, changes: Changes) -> None:
+    def _invalidate_cached_users(self, changes: Changes) -> None:
         # A lookup that read the old row must be cached before the drop, not after it.
         sync_workers(self._child, InternalMessage.SYNC_LISTS)
         names = changes.names | changes.removed_users

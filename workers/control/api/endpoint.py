@@ -37,8 +37,8 @@ from workers.runtime.child import ChildProcessContext
 from workers.settings.value_types import Endpoint
 from workers.storage.database import make_engine
 
-DOCUMENT_PATH: Final = f"{BASE_PATH}/openapi.json"
-CHALLENGE: Final = 'Bearer realm="sipherd"'
+OPENAPI_DOCUMENT_PATH: Final = f"{BASE_PATH}/openapi.json"
+BEARER_CHALLENGE: Final = 'Bearer realm="sipherd"'
 MAX_OPEN_REQUESTS: Final = 32  # half of the endpoint's connections; the rest is left for `/mi`
 
 
@@ -60,7 +60,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         self._open_requests: set[asyncio.Task[HttpResponse]] = set()
         self._write_lock_fd = os.memfd_create("api-write-lock")
         # Build the models and import the database drivers once, instead of in every fork.
-        self._document = orjson.dumps(build_document(RESOURCES.values()))
+        self._openapi_document = orjson.dumps(build_document(RESOURCES.values()))
         for url in child.config.storage.sql_urls:
             make_engine(make_url(url)).dispose()
 
@@ -72,11 +72,11 @@ class ApiEndpoint(HttpCommandEndpoint):
         headers, path = dict(request.headers), request_path(request).decode()
         if b"origin" in headers:
             raise HttpRejection(HTTPStatus.FORBIDDEN, "Requests from web pages are not accepted.")
-        if path == DOCUMENT_PATH:
+        if path == OPENAPI_DOCUMENT_PATH:
             methods = tuple(each.decode() for each in READ_METHODS)
         else:
             self._authenticate(headers.get(b"authorization", b""))
-            methods = _target_of(request).methods
+            methods = _require_api_target(request).methods
         if request.method.decode() not in methods:
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow=", ".join(methods))
 
@@ -84,9 +84,9 @@ class ApiEndpoint(HttpCommandEndpoint):
         scheme, _, token = authorization.partition(b" ")
         if scheme.lower() != b"bearer":
             reason = "Send [control] api_token in the header Authorization: Bearer TOKEN."
-            raise HttpRejection(HTTPStatus.UNAUTHORIZED, reason, WWW_Authenticate=CHALLENGE)
+            raise HttpRejection(HTTPStatus.UNAUTHORIZED, reason, WWW_Authenticate=BEARER_CHALLENGE)
         if not hmac.compare_digest(token.strip(), self._token):
-            raise HttpWrongPassword("", CHALLENGE)
+            raise HttpWrongPassword("", BEARER_CHALLENGE)
 
     def rejection_response(self, request: h11.Request, rejection: HttpRejection) -> HttpResponse:
         """Return `application/problem+json` for a rejected API request."""
@@ -96,7 +96,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         problem = Problem(plain.status, str(rejection))
         if plain.status == HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
             problem = Problem(plain.status, errors=[((), f"exceeds {MAX_BODY_BYTES:,} bytes")])
-        reply = _reply(plain.status, orjson.dumps(problem.document()))
+        reply = _json_response(plain.status, orjson.dumps(problem.document()))
         headers = {**dict(reply.headers), **dict(plain.headers)}
         return reply._replace(headers=tuple(headers.items()), drains_request=True)
 
@@ -104,8 +104,8 @@ class ApiEndpoint(HttpCommandEndpoint):
         """Return the response to a complete request that `check_request` has accepted."""
         if not _is_api_request(request):
             return await super().respond(request, body)
-        if request_path(request).decode() == DOCUMENT_PATH:
-            return _reply(HTTPStatus.OK, self._document)
+        if request_path(request).decode() == OPENAPI_DOCUMENT_PATH:
+            return _json_response(HTTPStatus.OK, self._openapi_document)
         if len(self._open_requests) >= MAX_OPEN_REQUESTS:
             reason = f"More than {MAX_OPEN_REQUESTS} requests are in progress."
             raise HttpRejection(HTTPStatus.TOO_MANY_REQUESTS, reason, Retry_After="1")
@@ -121,15 +121,15 @@ class ApiEndpoint(HttpCommandEndpoint):
         except (OSError, TimeoutError) as error:
             self._log.error("API request failed", error=repr(error))
             problem = Problem(HTTPStatus.SERVICE_UNAVAILABLE, "The outcome is unknown. Repeat it.")
-            return _reply(problem.status, orjson.dumps(problem.document()))
-        return _reply(HTTPStatus(int(output[:3])), output[3:])
+            return _json_response(problem.status, orjson.dumps(problem.document()))
+        return _json_response(HTTPStatus(int(output[:3])), output[3:])
 
     def _execute(self, request: h11.Request, body: bytes) -> bytes:
         """Handle an API request in the forked process and return the encoded response.
 
         The result is the three-digit HTTP status code, followed directly by the JSON body.
         """
-        target = _target_of(request)
+        target = _require_api_target(request)
         handler = RequestHandler(self._child, self._commands, self._write_lock_fd, target)
         status, document = handler.handle(request, body)
         return b"%d%b" % (status, b"" if document is None else orjson.dumps(document))
@@ -139,14 +139,16 @@ def _is_api_request(request: h11.Request) -> bool:
     return (request_path(request) + b"/").startswith(f"{BASE_PATH}/".encode())
 
 
-def _target_of(request: h11.Request) -> Target:
+def _require_api_target(request: h11.Request) -> Target:
     target = find_target(request_path(request).decode())
     if target is None:
-        raise HttpRejection(HTTPStatus.NOT_FOUND, f"Unknown path. {DOCUMENT_PATH} lists all paths.")
+        raise HttpRejection(
+            HTTPStatus.NOT_FOUND, f"Unknown path. {OPENAPI_DOCUMENT_PATH} lists all paths."
+        )
     return target
 
 
-def _reply(status: HTTPStatus, body: bytes) -> HttpResponse:
+def _json_response(status: HTTPStatus, body: bytes) -> HttpResponse:
     headers = [("Cache-Control", "no-store")]
     if status == HTTPStatus.SERVICE_UNAVAILABLE:
         headers.append(("Retry-After", "5"))

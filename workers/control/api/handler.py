@@ -17,7 +17,7 @@ from sqlalchemy import Connection
 from workers.control.api.activation import ActivationFailed, Activator
 from workers.control.api.requests import (
     Target,
-    Write,
+    WriteRequest,
     parse_batch,
     parse_paging,
     parse_put,
@@ -37,7 +37,7 @@ from workers.storage.database import (
 
 # Captures a database's error message up to where it quotes the row, which may hold credentials.
 # MySQL's messages start like this: (1062, "Duplicate entry
-_WITHOUT_VALUES: Final = re.compile(r"""(?s)^(?:\(\d+, ['"])?(.*?)(?:DETAIL:|['"]|$).*""")
+_ERROR_PREFIX_PATTERN: Final = re.compile(r"""(?s)^(?:\(\d+, ['"])?(.*?)(?:DETAIL:|['"]|$).*""")
 
 Result = TypeVar("Result")
 Response = tuple[HTTPStatus, Document | None]
@@ -96,14 +96,14 @@ class RequestHandler:
             result = self._write(write, record_id)[0]
             return HTTPStatus.CREATED if result.created else HTTPStatus.OK, result.record
         if request.method == b"DELETE":
-            write = Write(delete=[(record_id, (self._resource.parameters[0].name,))])
+            write = WriteRequest(delete=[(record_id, (self._resource.parameters[0].name,))])
             if any(result.deleted for result in self._write(write, record_id)):
                 return HTTPStatus.NO_CONTENT, None
         elif record := self._read(lambda store: store.get(record_id)):
             return HTTPStatus.OK, record
         raise Problem(HTTPStatus.NOT_FOUND, f"{self._resource.name}/{record_id} does not exist.")
 
-    def _patch(self, write: Write) -> Response:
+    def _patch(self, write: WriteRequest) -> Response:
         created, deleted, _ = self._write(write)[0]
         counts = {"created": created, "updated": len(write.put) - created, "deleted": deleted}
         return HTTPStatus.OK, counts
@@ -113,7 +113,7 @@ class RequestHandler:
         for url in self._config.storage.sql_urls:
             database = Database(url, self._child.log, reading=True)
             try:
-                with self._database_errors():
+                with self._translate_database_errors():
                     return database.run_in_transaction(
                         lambda each: query(self._resource.store(each, self._config, Changes()))
                     )
@@ -123,11 +123,11 @@ class RequestHandler:
                 database.close()
         raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, "No database is reachable.")
 
-    def _write(self, write: Write, record_id: str = "") -> list[WriteResult]:
+    def _write(self, write: WriteRequest, record_id: str = "") -> list[WriteResult]:
         """Store the changes in every database, and wait until this node uses them."""
         changes, results = Changes(), list[WriteResult]()
         try:
-            self._store_everywhere(write, record_id, changes, results)
+            self._store_in_all_databases(write, record_id, changes, results)
         except DatabaseUnavailable:
             detail = f"Database {len(results)} is unavailable or read-only. Repeat the request."
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
@@ -148,8 +148,8 @@ class RequestHandler:
                 self._activate(changes)
         return results
 
-    def _store_everywhere(
-        self, write: Write, record_id: str, changes: Changes, results: list[WriteResult]
+    def _store_in_all_databases(
+        self, write: WriteRequest, record_id: str, changes: Changes, results: list[WriteResult]
     ) -> None:
         """Run one transaction per database, and append the result of each commit to `results`."""
         # A standby gets the changes from its primary.
@@ -164,7 +164,7 @@ class RequestHandler:
         fcntl.lockf(self._lock_fd, fcntl.LOCK_EX)
         try:
             for database in databases:
-                with self._database_errors():
+                with self._translate_database_errors():
                     work = partial(self._store, write, record_id, changes)
                     results.append(database.run_in_transaction(work))
                 write.only_create = False  # the next database may be a replica of this one
@@ -172,7 +172,7 @@ class RequestHandler:
             fcntl.lockf(self._lock_fd, fcntl.LOCK_UN)
 
     def _store(
-        self, write: Write, record_id: str, changes: Changes, connection: Connection
+        self, write: WriteRequest, record_id: str, changes: Changes, connection: Connection
     ) -> WriteResult:
         new_store = partial(self._resource.store, connection, self._config, changes)
         store = new_store()
@@ -193,7 +193,7 @@ class RequestHandler:
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
 
     @contextmanager
-    def _database_errors(self) -> Iterator[None]:
+    def _translate_database_errors(self) -> Iterator[None]:
         """Convert database errors raised in the `with` block to HTTP error responses (`Problem`).
 
         A statement timeout is raised as DatabaseUnavailable instead.
@@ -207,5 +207,5 @@ class RequestHandler:
             detail = f"Table {table} is not usable; run `sipherd db check`. ({error})"
             raise Problem(HTTPStatus.SERVICE_UNAVAILABLE, detail) from None
         except SqlStatementRejected as error:
-            reason = _WITHOUT_VALUES.sub(r"\1", str(error)).strip()
+            reason = _ERROR_PREFIX_PATTERN.sub(r"\1", str(error)).strip()
             raise conflict((), f"table {table} rejected the values: {reason}") from None

@@ -22,11 +22,11 @@ from workers.system.version import VERSION
 
 JSON: Final = "application/json"
 PROBLEM_JSON: Final = "application/problem+json"
-SCHEMAS: Final = "#/components/schemas/"
+SCHEMA_REF_PREFIX: Final = "#/components/schemas/"
 
 Json = dict[str, Any]
 
-ERRORS: Final = {
+ERROR_DESCRIPTIONS: Final = {
     400: "The body is not JSON.",
     401: "The token is missing or wrong.",
     403: "The request has an Origin header.",
@@ -38,28 +38,29 @@ ERRORS: Final = {
     429: "Too many requests are in progress, or too many had a wrong token.",
     503: "A database or the server is unavailable. Repeat the request.",
 }
-COMMON_ERRORS: Final = (401, 403, 409, 422, 429, 503)
-STRING: Final = {"type": "string"}
-INTEGER: Final = {"type": "integer"}
-PAGING: Final = (
+COMMON_ERROR_STATUSES: Final = (401, 403, 409, 422, 429, 503)
+STRING_SCHEMA: Final = {"type": "string"}
+INTEGER_SCHEMA: Final = {"type": "integer"}
+PAGING_PARAMETERS: Final = (
     {
         "name": "limit",
         "in": "query",
         "description": "The maximum number of records.",
-        "schema": INTEGER | {"minimum": 1, "maximum": MAX_PAGE_SIZE, "default": DEFAULT_PAGE_SIZE},
+        "schema": INTEGER_SCHEMA
+        | {"minimum": 1, "maximum": MAX_PAGE_SIZE, "default": DEFAULT_PAGE_SIZE},
     },
     {
         "name": "after",
         "in": "query",
         "description": "The value of `next` from the previous page.",
-        "schema": STRING | {"maxLength": MAX_CURSOR_CHARS, "pattern": r"^[^\x00]*$"},
+        "schema": STRING_SCHEMA | {"maxLength": MAX_CURSOR_CHARS, "pattern": r"^[^\x00]*$"},
     },
 )
-ONLY_CREATE: Final = {
+IF_NONE_MATCH_PARAMETER: Final = {
     "name": "If-None-Match",
     "in": "header",
     "description": "`*` creates the record only if it does not exist.",
-    "schema": STRING | {"pattern": r"^\*$"},
+    "schema": STRING_SCHEMA | {"pattern": r"^\*$"},
 }
 
 
@@ -89,30 +90,38 @@ def build_document(resources: Collection[Resource]) -> Json:
         "paths": paths,
         "components": {
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
-            "schemas": _schemas(resources),
+            "schemas": _build_schemas(resources),
         },
     }
 
 
-def _schemas(resources: Collection[Resource]) -> Json:
+def _build_schemas(resources: Collection[Resource]) -> Json:
     _, generated = models_json_schema(
         [(model, "validation") for each in resources for model in (each.body, each.batch)],
-        ref_template=SCHEMAS + "{model}",
+        ref_template=SCHEMA_REF_PREFIX + "{model}",
         schema_generator=_WithoutFieldTitles,
     )
-    algorithms = {"type": "array", "items": STRING | {"enum": list(ALGORITHMS.values())}}
-    field_errors = {"type": "array", "items": _ref("FieldError")}
+    algorithms = {"type": "array", "items": STRING_SCHEMA | {"enum": list(ALGORITHMS.values())}}
+    field_errors = {"type": "array", "items": _schema_ref("FieldError")}
     schemas: Json = generated["$defs"] | {
-        "UserInfo": _object(id=STRING, username=STRING, domain=STRING, algorithms=algorithms),
-        "BatchResult": _object(created=INTEGER, updated=INTEGER, deleted=INTEGER),
-        "FieldError": _object(field=STRING, detail=STRING),
-        "Problem": _object(
-            type=STRING, title=STRING, status=INTEGER, detail=STRING, errors=field_errors
+        "UserInfo": _object_schema(
+            id=STRING_SCHEMA, username=STRING_SCHEMA, domain=STRING_SCHEMA, algorithms=algorithms
+        ),
+        "BatchResult": _object_schema(
+            created=INTEGER_SCHEMA, updated=INTEGER_SCHEMA, deleted=INTEGER_SCHEMA
+        ),
+        "FieldError": _object_schema(field=STRING_SCHEMA, detail=STRING_SCHEMA),
+        "Problem": _object_schema(
+            type=STRING_SCHEMA,
+            title=STRING_SCHEMA,
+            status=INTEGER_SCHEMA,
+            detail=STRING_SCHEMA,
+            errors=field_errors,
         ),
     }
     for each in resources:
-        items = {"type": "array", "items": _ref(_response_model(each))}
-        schemas[f"{each.body.__name__}Page"] = _object(
+        items = {"type": "array", "items": _schema_ref(_response_model(each))}
+        schemas[f"{each.body.__name__}Page"] = _object_schema(
             items=items, next={"type": ["string", "null"]}
         )
     return schemas
@@ -120,18 +129,21 @@ def _schemas(resources: Collection[Resource]) -> Json:
 
 def _collection_operations(resource: Resource) -> Json:
     name = resource.name
-    page = _response("One page. `next` is null on the last one.", f"{resource.body.__name__}Page")
-    counts = _response("All changes are stored and in effect.", "BatchResult")
+    page = _build_response(
+        "One page. `next` is null on the last one.", f"{resource.body.__name__}Page"
+    )
+    counts = _build_response("All changes are stored and in effect.", "BatchResult")
     return {
-        "get": _operation(resource, f"list_{name}", {200: page}) | {"parameters": list(PAGING)},
-        "patch": _operation(resource, f"change_{name}", {200: counts}, 400, 413)
+        "get": _build_operation(resource, f"list_{name}", {200: page})
+        | {"parameters": list(PAGING_PARAMETERS)},
+        "patch": _build_operation(resource, f"change_{name}", {200: counts}, 400, 413)
         | {"requestBody": _request_body(resource.batch)},
     }
 
 
 def _record_operations(resource: Resource) -> Json:
     name, model = resource.singular, _response_model(resource)
-    written = {200: _response("Replaced.", model), 201: _response("Created.", model)}
+    written = {200: _build_response("Replaced.", model), 201: _build_response("Created.", model)}
     return {
         "parameters": [
             {
@@ -144,23 +156,31 @@ def _record_operations(resource: Resource) -> Json:
             }
             for each in resource.parameters
         ],
-        "get": _operation(resource, f"get_{name}", {200: _response("The record.", model)}, 404),
-        "put": _operation(resource, f"put_{name}", written, 400, 404, 412, 413)
-        | {"parameters": [ONLY_CREATE], "requestBody": _request_body(resource.body)},
-        "delete": _operation(resource, f"delete_{name}", {204: {"description": "Deleted."}}, 404),
+        "get": _build_operation(
+            resource, f"get_{name}", {200: _build_response("The record.", model)}, 404
+        ),
+        "put": _build_operation(resource, f"put_{name}", written, 400, 404, 412, 413)
+        | {"parameters": [IF_NONE_MATCH_PARAMETER], "requestBody": _request_body(resource.body)},
+        "delete": _build_operation(
+            resource, f"delete_{name}", {204: {"description": "Deleted."}}, 404
+        ),
     }
 
 
-def _operation(resource: Resource, name: str, successes: dict[int, Json], *errors: int) -> Json:
+def _build_operation(
+    resource: Resource, operation_id: str, success_responses: dict[int, Json], *errors: int
+) -> Json:
     failures = {
-        status: _response(ERRORS[status], "Problem", PROBLEM_JSON)
-        for status in (*COMMON_ERRORS, *errors)
+        status: _build_response(ERROR_DESCRIPTIONS[status], "Problem", PROBLEM_JSON)
+        for status in (*COMMON_ERROR_STATUSES, *errors)
     }
     return {
-        "operationId": name,
-        "summary": name.replace("_", " ").capitalize(),
+        "operationId": operation_id,
+        "summary": operation_id.replace("_", " ").capitalize(),
         "tags": [resource.name],
-        "responses": {str(status): each for status, each in sorted((successes | failures).items())},
+        "responses": {
+            str(status): each for status, each in sorted((success_responses | failures).items())
+        },
     }
 
 
@@ -174,16 +194,16 @@ def _response_model(resource: Resource) -> str:
 
 def _request_body(model: type[BaseModel]) -> Json:
     is_required = any(field.is_required() for field in model.model_fields.values())
-    return {"required": is_required, "content": {JSON: {"schema": _ref(model.__name__)}}}
+    return {"required": is_required, "content": {JSON: {"schema": _schema_ref(model.__name__)}}}
 
 
-def _response(description: str, schema: str, content_type: str = JSON) -> Json:
-    return {"description": description, "content": {content_type: {"schema": _ref(schema)}}}
+def _build_response(description: str, schema: str, content_type: str = JSON) -> Json:
+    return {"description": description, "content": {content_type: {"schema": _schema_ref(schema)}}}
 
 
-def _object(**properties: Json) -> Json:
+def _object_schema(**properties: Json) -> Json:
     return {"type": "object", "properties": properties, "required": list(properties)}
 
 
-def _ref(name: str) -> Json:
-    return {"$ref": SCHEMAS + name}
+def _schema_ref(name: str) -> Json:
+    return {"$ref": SCHEMA_REF_PREFIX + name}

@@ -44,7 +44,7 @@ class Target(NamedTuple):
 
 
 @dataclass
-class Write:
+class WriteRequest:
     """The validated changes of a PUT, DELETE or PATCH."""
 
     put: list[Entry[Any]] = field(default_factory=list)
@@ -96,7 +96,7 @@ def parse_paging(query: str) -> tuple[str, int]:
 
 def parse_put(
     resource: Resource, record_id: str, body: bytes, headers: dict[bytes, bytes]
-) -> Write:
+) -> WriteRequest:
     """Validate a PUT request."""
     condition = headers.get(b"if-none-match")
     if condition not in (None, b"*"):
@@ -105,15 +105,15 @@ def parse_put(
     if isinstance(fields, dict) and fields.get("id") == record_id:
         del fields["id"]  # lets a client send back what it got from GET
     entry = Entry(record_id, _validate(resource.body, fields))
-    return Write(put=[entry], only_create=condition is not None)
+    return WriteRequest(put=[entry], only_create=condition is not None)
 
 
-def parse_batch(resource: Resource, body: bytes, config: Config) -> Write:
+def parse_batch(resource: Resource, body: bytes, config: Config) -> WriteRequest:
     """Validate a PATCH request."""
     batch: Any = _validate(resource.batch, _load_json(body))
     if len(batch.put) + len(batch.delete) > MAX_BATCH_ENTRIES:
         raise invalid((), f"put and delete may have {MAX_BATCH_ENTRIES:,} entries in total")
-    write = Write()
+    write = WriteRequest()
     for index, record in enumerate(batch.put):
         record_id = _canonical_id(resource, record.id, ("put", index, "id"), config)
         write.put.append(Entry(record_id, record, ("put", index)))

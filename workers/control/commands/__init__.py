@@ -13,7 +13,7 @@ from workers.control.commands.auth import AccessCommands
 from workers.control.commands.b2b import B2bCommands
 from workers.control.commands.cluster import ClusterCommands
 from workers.control.commands.command import (
-    HELP,
+    HELP_HINT,
     METHOD_NOT_FOUND,
     NOT_FOUND,
     CommandError,
@@ -108,8 +108,8 @@ CLI_EQUIVALENTS: Final = {
     "kill": "sipherd stop",
 }
 SUGGESTION_CUTOFF: Final = 0.7
-UNKNOWN_COMMAND: Final = "unknown MI command"
-STATISTICS: Final = "statistics"  # the `help` topic that explains the statistics
+UNKNOWN_COMMAND_MESSAGE: Final = "unknown MI command"
+STATISTICS_HELP_TOPIC: Final = "statistics"  # the `help` topic that explains the statistics
 
 
 class CommandRegistry(CommandGroup):
@@ -151,7 +151,7 @@ class CommandRegistry(CommandGroup):
         found = self._find_command(words)
         names = [found.__name__] if found else []
         names = names or get_close_matches(words, self._commands, 3, SUGGESTION_CUTOFF)
-        return f"Did you mean {' or '.join(names)}? {HELP}" if names else HELP
+        return f"Did you mean {' or '.join(names)}? {HELP_HINT}" if names else HELP_HINT
 
     @runs_inline
     @command
@@ -161,7 +161,7 @@ class CommandRegistry(CommandGroup):
             return sorted({*self._commands, *map(_opensips4_name, self._commands)})
         method = self._find_command(command)
         if method is None:
-            raise CommandError(NOT_FOUND, UNKNOWN_COMMAND)
+            raise CommandError(NOT_FOUND, UNKNOWN_COMMAND_MESSAGE)
         return [list(inspect.signature(method).parameters)]
 
     @runs_inline
@@ -175,7 +175,7 @@ class CommandRegistry(CommandGroup):
 
 
 # The topics under which `sipherd ctl help` and the manual list the commands.
-TOPICS: Final[dict[str, tuple[type[CommandGroup], ...]]] = {
+GROUPS_BY_HELP_TOPIC: Final[dict[str, tuple[type[CommandGroup], ...]]] = {
     "Server and statistics": (CommandRegistry, CoreCommands, StatusReportCommands),
     "Registrations": (LocationCommands,),
     "Authentication and access": (AccessCommands,),
@@ -201,13 +201,13 @@ def commands_by_topic() -> dict[str, dict[str, Callable[..., Any]]]:
             for name, method in vars(group).items()
             if getattr(method, "is_command", False)
         }
-        for topic, groups in TOPICS.items()
+        for topic, groups in GROUPS_BY_HELP_TOPIC.items()
     }
 
 
 def command_help(subject: str = "") -> dict[str, str]:
     """Return the output of the `help` command. No running server is needed."""
-    if subject == STATISTICS:
+    if subject == STATISTICS_HELP_TOPIC:
         return statistic_descriptions()
     methods = {
         name: method
@@ -219,7 +219,7 @@ def command_help(subject: str = "") -> dict[str, str]:
         return {name: inspect.getdoc(method) or "" for name, method in methods.items()}
     method = _resolve_command(subject, methods)
     if method is None:
-        raise CommandError(NOT_FOUND, UNKNOWN_COMMAND, HELP)
+        raise CommandError(NOT_FOUND, UNKNOWN_COMMAND_MESSAGE, HELP_HINT)
     _, *takes = inspect.signature(method).parameters.values()
     words = [each.name if each.default is each.empty else f"[{each.name}]" for each in takes]
     return {

@@ -7,7 +7,7 @@ from ipaddress import ip_network
 from typing import Any, Final
 
 from proxy.features.auth.address_groups import AddressGroups, AddressRow
-from proxy.features.auth.result_cache import ABSENT, FOUND, UserCache
+from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND, UserCache
 from proxy.features.policy_tools.dialplan import Dialplan
 from workers.control.commands.command import (
     NOT_FOUND,
@@ -27,8 +27,8 @@ from workers.runtime.user_cache import (
 from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, AccessTables
 
 CACHE_KEY_PREFIXES: Final = {b"s": "subscribers", b"a": "aliases", b"u": "uris"}
-UNAVAILABLE: Final = 500
-GRACE_S: Final = 1.0
+UNAVAILABLE_ERROR_CODE: Final = 500
+LIST_RELOAD_GRACE_S: Final = 1.0
 
 
 class AccessCommands(CommandGroup):
@@ -39,13 +39,13 @@ class AccessCommands(CommandGroup):
     @command
     def auth_cache(self) -> dict[str, Any]:
         """Show the number of cached user lookups and of nonces in use."""
-        tables = self._tables()
+        tables = self._require_access_tables()
         counts = {f"{name}": 0 for name in CACHE_KEY_PREFIXES.values()}
         absent = 0
         for key, payload in self._scan_records(tables.answers):
-            if payload[:1] == bytes((FOUND,)):
+            if payload[:1] == bytes((RESULT_FOUND,)):
                 counts[CACHE_KEY_PREFIXES.get(key[:1], "subscribers")] += 1
-            elif payload[:1] == bytes((ABSENT,)):
+            elif payload[:1] == bytes((RESULT_NOT_FOUND,)):
                 absent += 1
         nonces = tables.nonces
         return {
@@ -65,14 +65,14 @@ class AccessCommands(CommandGroup):
             self._auth_cache().get_result(key)
             for key in subscriber_cache_keys(self._child.config, user, realm)
         ]
-        answer = next((each for each in answers if each.state == FOUND), answers[0])
-        if answer.state not in (FOUND, ABSENT):
+        answer = next((each for each in answers if each.state == RESULT_FOUND), answers[0])
+        if answer.state not in (RESULT_FOUND, RESULT_NOT_FOUND):
             raise CommandError(NOT_FOUND, "User not cached")
-        present = answer.body[0] if answer.state == FOUND else 0
+        present = answer.body[0] if answer.state == RESULT_FOUND else 0
         return {
             "user": user,
             "realm": realm,
-            "state": "known" if answer.state == FOUND else "absent",
+            "state": "known" if answer.state == RESULT_FOUND else "absent",
             "age": int(time.time()) - answer.fetched_at,
             "algorithms": [
                 name
@@ -89,7 +89,7 @@ class AccessCommands(CommandGroup):
         deny the user without waiting for the deletion to be replicated.
         """
         if not invalidate_peer_credentials(self._child, user, realm, bool(removed)):
-            raise CommandError(UNAVAILABLE, "The clusterer's inbox is full: try again")
+            raise CommandError(UNAVAILABLE_ERROR_CODE, "The clusterer's inbox is full: try again")
         if user:
             if not sum(
                 [
@@ -133,12 +133,12 @@ class AccessCommands(CommandGroup):
     @command
     def address_dump(self) -> dict[str, Any]:
         """List the host addresses in the `address` table."""
-        return self._dump_addresses(hosts=True)
+        return self._dump_addresses(wants_hosts=True)
 
     @command
     def subnet_dump(self) -> dict[str, Any]:
         """List the subnets in the `address` table."""
-        return self._dump_addresses(hosts=False)
+        return self._dump_addresses(wants_hosts=False)
 
     # Dialplan
 
@@ -157,54 +157,58 @@ class AccessCommands(CommandGroup):
             raise CommandError(NOT_FOUND, "No translation")
         return {"Output": decode_for_json(found.number), "ATTRIBUTES": decode_for_json(found.attrs)}
 
-    def _dump_addresses(self, hosts: bool) -> dict[str, Any]:
+    def _dump_addresses(self, wants_hosts: bool) -> dict[str, Any]:
         groups = AddressGroups()
         groups.replace_entries(self._read_list_rows(ADDRESSES_LIST))
         listed = [
-            _format_address_row(entry) for entry in groups.entries if _is_host(entry) == hosts
+            _format_address_row(entry) for entry in groups.entries if _is_host(entry) == wants_hosts
         ]
         return {"Partitions": [{"name": "default", "Destinations": listed}]}
 
-    def _reload_list(self, number: int) -> str:
+    def _reload_list(self, list_id: int) -> str:
         """Make one worker reload the domain, address or dialplan list from the database.
 
-        `number` identifies the list. Return "OK" once the new rows are available to all workers.
+        `list_id` identifies the list. Return "OK" once the new rows are available to all workers.
         """
-        page, place = self._tables().locate_row_list(number)
+        page, place = self._require_access_tables().locate_row_list(list_id)
         before = page.generation(place)
         worker = self._child.tables.shards.owning_worker(0)  # any active worker will do
         if not send_internal_message(
-            self._child, worker, InternalMessage.RELOAD_LIST, bytes((number,))
+            self._child, worker, InternalMessage.RELOAD_LIST, bytes((list_id,))
         ):
-            raise CommandError(UNAVAILABLE, "The first worker's inbox is full: try again")
+            raise CommandError(
+                UNAVAILABLE_ERROR_CODE, "The first worker's inbox is full: try again"
+            )
 
         def published() -> str | None:
             return "OK" if page.generation(place) != before else None
 
-        answer = self._poll_until(published, self._child.config.storage.wait_seconds + GRACE_S)
+        answer = self._poll_until(
+            published, self._child.config.storage.wait_seconds + LIST_RELOAD_GRACE_S
+        )
         if answer is None:
             raise CommandError(
-                UNAVAILABLE,
+                UNAVAILABLE_ERROR_CODE,
                 "The table was not reloaded, so the old rows remain in use: see the log",
             )
         return answer
 
-    def _read_list_rows(self, number: int) -> list[list[bytes | None]]:
-        page, place = self._tables().locate_row_list(number)
+    def _read_list_rows(self, list_id: int) -> list[list[bytes | None]]:
+        page, place = self._require_access_tables().locate_row_list(list_id)
         for _ in range(10):
             found = page.read_rows(place)
             if found is not None:
                 return found[1]
-        raise CommandError(UNAVAILABLE, "The list is being reloaded: try again")
+        raise CommandError(UNAVAILABLE_ERROR_CODE, "The list is being reloaded: try again")
 
-    def _tables(self) -> AccessTables:
+    def _require_access_tables(self) -> AccessTables:
         tables = self._child.tables.access_tables
         if tables is None:
-            raise CommandError(UNAVAILABLE, "No database is in use: set [storage] urls")
+            raise CommandError(UNAVAILABLE_ERROR_CODE, "No database is in use: set [storage] urls")
         return tables
 
     def _auth_cache(self) -> UserCache:
-        return get_subscriber_cache(self._child, self._tables())
+        return get_subscriber_cache(self._child, self._require_access_tables())
 
 
 def _is_host(entry: AddressRow) -> bool:

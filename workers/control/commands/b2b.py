@@ -37,12 +37,15 @@ from workers.control.commands.dialog_base import DialogCommandBase
 from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
 
 BAD_REQUEST: Final = 400
-BUSY: Final = 409
-BRIDGE, TRIGGER = b"b2b_bridge", b"b2b_trigger_scenario"
-NO_SESSION: Final = "B2B session not found"
-BRIDGING, BRIDGED = 3, 4  # OpenSIPS session states
-CONFIRMED: Final = 1  # OpenSIPS leg state
-SERVER, CLIENT = 0, 1  # OpenSIPS leg types: the party is the caller, or the callee
+CONFLICT_ERROR_CODE: Final = 409
+BRIDGE_COMMAND_NAME, TRIGGER_COMMAND_NAME = b"b2b_bridge", b"b2b_trigger_scenario"
+SESSION_NOT_FOUND_MESSAGE: Final = "B2B session not found"
+SESSION_STATE_BRIDGING, SESSION_STATE_BRIDGED = 3, 4  # OpenSIPS session states
+LEG_STATE_CONFIRMED: Final = 1  # OpenSIPS leg state
+LEG_TYPE_SERVER, LEG_TYPE_CLIENT = (
+    0,
+    1,
+)  # OpenSIPS leg types: the party is the caller, or the callee
 
 
 class SessionParty(NamedTuple):
@@ -89,9 +92,11 @@ class B2bCommands(DialogCommandBase):
         dialog = self._find_session(dialog_id)
         sides = self._connected_parties(dialog)
         if not sides:
-            raise CommandError(BUSY, "The call is not established yet")
+            raise CommandError(CONFLICT_ERROR_CODE, "The call is not established yet")
         if any(side.record.transfer_state for side in sides):
-            raise CommandError(BUSY, "A transfer of this call is already in progress")
+            raise CommandError(
+                CONFLICT_ERROR_CODE, "A transfer of this call is already in progress"
+            )
         leaver = sides[0 if flag else 1]
         if flag is None and ";" in dialog_id and sides[0].call_end.key != sides[1].call_end.key:
             leaver = next(side for side in sides if side.call_end.key == dialog.key)
@@ -157,7 +162,7 @@ class B2bCommands(DialogCommandBase):
                 None,
             )
         if found is None or not found.is_live:
-            raise CommandError(NOT_FOUND, NO_SESSION)
+            raise CommandError(NOT_FOUND, SESSION_NOT_FOUND_MESSAGE)
         return found
 
     def _connected_parties(self, dialog: Dialog) -> list[SessionParty]:
@@ -183,16 +188,19 @@ class B2bCommands(DialogCommandBase):
             sides, key=lambda side: (side.record.created_ms, side.record.dialog_id_number)
         )
 
-    def _start_transfer(self, leaver: CallEnd, target: bytes, music: bytes) -> None:
-        """Start a transfer that replaces the party `leaver` with a new call to the URI `target`.
+    def _start_transfer(self, replaced_party: CallEnd, target: bytes, media_uri: bytes) -> None:
+        """Start a transfer that replaces the party `replaced_party` with a new call to the URI
+        `target`.
 
         The transfer is stored in the dialog record, and the worker that owns the call is notified
         to carry it out. If the notification is lost, the timekeeper process repeats it.
         """
-        dialog, now = self._tracker().get_dialog(leaver.key), self._tracker().store.wall
-        plan = make_server_initiated_transfer(leaver, target, secrets.token_hex(8).encode(), BRIDGE)
+        dialog, now = self._tracker().get_dialog(replaced_party.key), self._tracker().store.wall
+        plan = make_server_initiated_transfer(
+            replaced_party, target, secrets.token_hex(8).encode(), BRIDGE_COMMAND_NAME
+        )
         plan.moh_uri, plan.needs_transferee_offer = (
-            music,
+            media_uri,
             int(self._child.config.dialog.renegotiate),
         )
 
@@ -204,7 +212,9 @@ class B2bCommands(DialogCommandBase):
             return True
 
         if dialog is None or not dialog.is_live or not dialog.edit_record(want):
-            raise CommandError(BUSY, "The call is ending, or a transfer is already in progress")
+            raise CommandError(
+                CONFLICT_ERROR_CODE, "The call is ending, or a transfer is already in progress"
+            )
         send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
 
     def _originate_call(
@@ -245,11 +255,15 @@ def create_originated_call(
         return None
     end = CallEnd(dialog.key, dialog.did, b"", True)
     follows = make_server_initiated_transfer(
-        end, second.uri, tokens[1], TRIGGER, second.build_from_header(first.uri)
+        end, second.uri, tokens[1], TRIGGER_COMMAND_NAME, second.build_from_header(first.uri)
     )
     follows.transferor_left = 1
     plan = TransferState(
-        STEP_STARTING, invite, suppress_notify=1, command=TRIGGER, next_transfer=follows.encode()
+        STEP_STARTING,
+        invite,
+        suppress_notify=1,
+        command=TRIGGER_COMMAND_NAME,
+        next_transfer=follows.encode(),
     )
     plan.needs_transferee_offer = int(renegotiate)
 
@@ -307,35 +321,38 @@ def _validate_target_uri(value: str) -> bytes:
     return uri.raw
 
 
-def _format_session(sides: list[SessionParty]) -> dict[str, Any]:
+def _format_session(parties: list[SessionParty]) -> dict[str, Any]:
     """Format one session for the output of `b2b_list`."""
-    first = sides[0].record
-    shapes = [
-        _format_session_party(index, side, sides[1 - index]) for index, side in enumerate(sides)
+    first = parties[0].record
+    formatted = [
+        _format_session_party(index, party, parties[1 - index])
+        for index, party in enumerate(parties)
     ]
     return {
         "id": first.dialog_id_number,
         "key": first.did,
-        "state": BRIDGING if any(side.record.transfer_state for side in sides) else BRIDGED,
+        "state": SESSION_STATE_BRIDGING
+        if any(party.record.transfer_state for party in parties)
+        else SESSION_STATE_BRIDGED,
         "lifetime": first.timeout_at,
         "db_flag": 0,
         "scenario": decode_for_json(first.variables.get(b"scenario", b"")),
-        "SERVERS": [shape for shape in shapes if shape["type"] == SERVER],
-        "CLIENTS": [shape for shape in shapes if shape["type"] == CLIENT],
-        "BRIDGE_ENTITIES": shapes,
+        "SERVERS": [each for each in formatted if each["type"] == LEG_TYPE_SERVER],
+        "CLIENTS": [each for each in formatted if each["type"] == LEG_TYPE_CLIENT],
+        "BRIDGE_ENTITIES": formatted,
     }
 
 
-def _format_session_party(index: int, side: SessionParty, peer: SessionParty) -> dict[str, Any]:
+def _format_session_party(index: int, party: SessionParty, peer: SessionParty) -> dict[str, Any]:
     """Format one party of a session for the output of `b2b_list`."""
     return {
         "index": index,
-        "key": side.dialog_id,
+        "key": party.dialog_id,
         "disconnected": 0,
-        "state": CONFIRMED,
+        "state": LEG_STATE_CONFIRMED,
         "no": index,
-        "type": SERVER if side.call_end.is_caller else CLIENT,
+        "type": LEG_TYPE_SERVER if party.call_end.is_caller else LEG_TYPE_CLIENT,
         "peer": peer.dialog_id,
-        "to_uri": decode_for_json(side.record.to_uri),
-        "from_uri": decode_for_json(side.record.from_uri),
+        "to_uri": decode_for_json(party.record.to_uri),
+        "from_uri": decode_for_json(party.record.from_uri),
     }

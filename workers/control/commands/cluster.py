@@ -22,8 +22,8 @@ from workers.runtime.internal_messages import InternalMessage
 
 CLUSTERER_TIMEOUT_S: Final = 8.0
 # below this the clusterer may just be slow; above it, it is hung and gets replaced
-STALE_S: Final = 10.0
-NO_CLUSTER: Final = "This node is not in a cluster: set [cluster] bind and peers"
+STATUS_STALE_AFTER_S: Final = 10.0
+NO_CLUSTER_MESSAGE: Final = "This node is not in a cluster: set [cluster] bind and peers"
 CLUSTERER_NOT_RESPONDING: Final = "The clusterer process is not responding"
 
 
@@ -51,25 +51,25 @@ class ClusterCommands(CommandGroup):
     @command
     def clusterer_list(self) -> dict[str, Any]:
         """List the other nodes of each cluster with their link state and next hop."""
-        return {"Clusters": self._section_per_cluster("list")}
+        return {"Clusters": self._status_field_per_cluster("list")}
 
     @runs_inline
     @command
     def clusterer_list_topology(self) -> dict[str, Any]:
         """List each node with the neighbours that it is connected to, this node first."""
-        return {"Clusters": self._section_per_cluster("topology")}
+        return {"Clusters": self._status_field_per_cluster("topology")}
 
     @runs_inline
     @command
     def clusterer_list_cap(self) -> dict[str, Any]:
         """List the replication capabilities of each cluster and their synchronisation state."""
-        return {"Clusters": self._section_per_cluster("capabilities")}
+        return {"Clusters": self._status_field_per_cluster("capabilities")}
 
     @runs_inline
     @command
     def clusterer_list_shtags(self) -> list[Any]:
         """List the sharing tags and whether each is active or backup on this node."""
-        return [tag for tags in self._section_per_cluster("tags") for tag in tags]
+        return [tag for tags in self._status_field_per_cluster("tags") for tag in tags]
 
     # -- Actions -----------------------------------------------------------------------------------
 
@@ -118,16 +118,16 @@ class ClusterCommands(CommandGroup):
 
     # -- Communication with the clusterer process --------------------------------------------------
 
-    def _section_per_cluster(self, part: str) -> list[Any]:
-        return [each[part] for each in self._read_status()["clusters"]]
+    def _status_field_per_cluster(self, field_name: str) -> list[Any]:
+        return [each[field_name] for each in self._read_status()["clusters"]]
 
     def _read_status(self) -> dict[str, Any]:
         page = self._child.tables.cluster_status
         if page is None:
-            raise CommandError(SERVER_ERROR, NO_CLUSTER)
+            raise CommandError(SERVER_ERROR, NO_CLUSTER_MESSAGE)
         text = page.read()
         known: dict[str, Any] = orjson.loads(text) if text else {"at": 0}
-        if time.time() - known["at"] / 1_000 > STALE_S:
+        if time.time() - known["at"] / 1_000 > STATUS_STALE_AFTER_S:
             raise CommandError(SERVER_ERROR, CLUSTERER_NOT_RESPONDING)
         return known
 
@@ -162,5 +162,5 @@ def _parse_status_flag(status: int) -> bool:
     return bool(status)
 
 
-def _error_code(refusal: str) -> int:
-    return NOT_FOUND if refusal.endswith("not found") else SERVER_ERROR
+def _error_code(error_message: str) -> int:
+    return NOT_FOUND if error_message.endswith("not found") else SERVER_ERROR

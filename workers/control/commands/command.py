@@ -24,8 +24,8 @@ NOT_FOUND: Final = 404
 SERVER_ERROR: Final = 500
 SERVICE_UNAVAILABLE: Final = 503
 POLL_INTERVAL_MS: Final = 5
-SCAN_BATCH: Final = 200
-HELP: Final = "`help` lists the commands, `help NAME` explains one."
+SCAN_BATCH_RECORDS: Final = 200
+HELP_HINT: Final = "`help` lists the commands, `help NAME` explains one."
 
 # OpenSIPS uses 2 for gateways
 TRUE_WORDS: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}
@@ -78,7 +78,7 @@ class CommandGroup:
 
     def _scan_records(self, table: SharedHashTable) -> Iterator[tuple[bytes, bytes]]:
         """Iterate over all records of a shared table, updating the heartbeat between batches."""
-        for records in iter_batches(table.scan, SCAN_BATCH):
+        for records in iter_batches(table.scan, SCAN_BATCH_RECORDS):
             yield from records
             self._child.heartbeat()
 
@@ -108,7 +108,7 @@ def invoke_command(method: Callable[..., Any], params: list[Any] | dict[str, Any
             bound = signature.bind(**params)
     except TypeError as error:
         takes = ", ".join(signature.parameters) or "nothing"
-        advice = f"{method.__name__} takes {takes}. {HELP}"
+        advice = f"{method.__name__} takes {takes}. {HELP_HINT}"
         raise CommandError(INVALID_PARAMS, f"Invalid params: {error}", advice) from None
     for key, value in bound.arguments.items():
         bound.arguments[key] = convert_parameter(key, value, signature.parameters[key].annotation)

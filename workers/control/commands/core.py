@@ -30,7 +30,7 @@ class CoreCommands(CommandGroup):
 
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
-        self._slots = child.tables.slots
+        self._process_table = child.tables.slots
         self._statistics = NodeStatistics(child)
 
     @runs_inline
@@ -45,7 +45,7 @@ class CoreCommands(CommandGroup):
         """Show the start time and uptime. Fails until the database has been loaded."""
         if why := database_not_loaded_reason(get_health_sources(self._child.tables)):
             raise CommandError(SERVICE_UNAVAILABLE, f"Not serving yet: {why}")
-        now, since = int(time.time()), self._slots.read_row(0).started_at
+        now, since = int(time.time()), self._process_table.read_row(0).started_at
         return {
             "Now": time.ctime(now),
             "Up since": time.ctime(since),
@@ -69,23 +69,23 @@ class CoreCommands(CommandGroup):
                     "Folder": row.program_directory,
                     **self._worker_state(row.row - FIRST_WORKER_ROW),
                 }
-                for row in self._slots.occupied_rows()
+                for row in self._process_table.occupied_rows()
             ]
         }
 
-    def _worker_state(self, place: int) -> dict[str, Any]:
+    def _worker_state(self, worker_index: int) -> dict[str, Any]:
         """Return a worker's generation and state for the output of `ps`.
 
-        For a draining worker, the number of calls still active is included. `place` is the worker's
-        slot number. It is negative for other processes, and the result is then empty.
+        For a draining worker, the number of calls still active is included. `worker_index` is
+        negative for a process that is not a worker, and the result is then empty.
         """
-        if place < 0:
+        if worker_index < 0:
             return {}
         places = self._child.tables.places
-        phase = places.phase(place)
-        found = {"Generation": places.generation(place), "State": phase.name.lower()}
+        phase = places.phase(worker_index)
+        found = {"Generation": places.generation(worker_index), "State": phase.name.lower()}
         return (
-            {**found, "Calls": places.active_calls(place)}
+            {**found, "Calls": places.active_calls(worker_index)}
             if phase is WorkerPhase.DRAINING
             else found
         )
@@ -94,7 +94,7 @@ class CoreCommands(CommandGroup):
     @command
     def log_level(self, level: str = "", pid: int = 0) -> dict[str, Any]:
         """Show or set the log level of all processes, or of the process `pid`."""
-        rows = [row for row in self._slots.occupied_rows() if pid in {0, row.pid}]
+        rows = [row for row in self._process_table.occupied_rows() if pid in {0, row.pid}]
         if not rows:
             raise CommandError(NOT_FOUND, "Unknown process")
         if not level:

@@ -10,7 +10,7 @@ from typing import Any, Final
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.ended_call import call_history_event, caller_account
-from proxy.dialog.local_requests import HEADER_LINES
+from proxy.dialog.local_requests import HEADER_LINES_PATTERN
 from proxy.dialog.opensips_fields import OPENSIPS_DATA_VARIABLE
 from proxy.dialog.profiles import GATEWAY
 from proxy.dialog.record import read_dialog_id
@@ -28,8 +28,8 @@ from workers.control.commands.command import (
 )
 from workers.control.commands.dialog_base import DIALOGS_DISABLED, DialogCommandBase
 
-NO_DIALOG: Final = "No such dialog"
-NO_PROFILE: Final = "Profile not found"
+NO_DIALOG_MESSAGE: Final = "No such dialog"
+NO_PROFILE_MESSAGE: Final = "Profile not found"
 
 
 def _format_dialog(record: DialogRecord) -> dict[str, Any]:
@@ -108,8 +108,8 @@ def _format_callee(leg: Leg) -> dict[str, Any]:
     }
 
 
-def _format_socket(side: Leg) -> str:
-    return decode_for_json(to_opensips_socket(side.socket)) if side.socket else ""
+def _format_socket(leg: Leg) -> str:
+    return decode_for_json(to_opensips_socket(leg.socket)) if leg.socket else ""
 
 
 def _format_date(seconds: int) -> str:
@@ -134,7 +134,7 @@ class DialogCommands(DialogCommandBase):
     ) -> dict[str, Any]:
         """List dialogs with their variables and profiles, including those that have just ended."""
         return self._list_dialogs(
-            callid, from_tag, index, counter, _format_dialog_with_context, ended=True
+            callid, from_tag, index, counter, _format_dialog_with_context, include_ended=True
         )
 
     @command
@@ -160,7 +160,7 @@ class DialogCommands(DialogCommandBase):
         headers = extra_hdrs.replace("\\r\\n", "\r\n")
         if headers and not headers.endswith("\r\n"):
             headers += "\r\n"
-        if headers and not HEADER_LINES.fullmatch(headers.encode()):
+        if headers and not HEADER_LINES_PATTERN.fullmatch(headers.encode()):
             raise CommandError(
                 INVALID_PARAMS, "Invalid params: extra_hdrs must be SIP header lines"
             )
@@ -271,7 +271,7 @@ class DialogCommands(DialogCommandBase):
         if not self._run_profile_operation(
             lambda: dialog.leave_profile(profile.encode(), value.encode())
         ):
-            raise CommandError(NOT_FOUND, NO_PROFILE)
+            raise CommandError(NOT_FOUND, NO_PROFILE_MESSAGE)
         return "OK"
 
     # -- Lookup -------------------------------------------------------------------------------
@@ -280,7 +280,7 @@ class DialogCommands(DialogCommandBase):
         try:
             return operation()
         except ProfileUnknown as error:
-            raise CommandError(NOT_FOUND, f"{NO_PROFILE}: {error}") from None
+            raise CommandError(NOT_FOUND, f"{NO_PROFILE_MESSAGE}: {error}") from None
 
     def _list_dialogs(
         self,
@@ -289,17 +289,17 @@ class DialogCommands(DialogCommandBase):
         index: int,
         counter: int,
         formatter: Callable[[DialogRecord], dict[str, Any]],
-        ended: bool = False,
+        include_ended: bool = False,
     ) -> dict[str, Any]:
         if callid:
             found = [
                 record
-                for record in (dialog.record() for dialog in self._iter_dialogs(ended))
+                for record in (dialog.record() for dialog in self._iter_dialogs(include_ended))
                 if decode_for_json(record.call_id) == callid
                 and from_tag in {"", decode_for_json(record.caller.tag)}
             ]
             if not found:
-                raise CommandError(NOT_FOUND, NO_DIALOG)
+                raise CommandError(NOT_FOUND, NO_DIALOG_MESSAGE)
             return {"Dialog": formatter(min(found, key=lambda record: record.state))}
         if index < 0 or counter < 0:
             raise CommandError(
@@ -308,7 +308,7 @@ class DialogCommands(DialogCommandBase):
         early, active = self._tracker().store.table.count_early_and_active()
         shapes: list[dict[str, Any]] = []
         seen = 0
-        for seen, dialog in enumerate(self._iter_dialogs(ended), 1):
+        for seen, dialog in enumerate(self._iter_dialogs(include_ended), 1):
             if counter and seen > index + counter:
                 break
             if seen > index:
@@ -320,7 +320,7 @@ class DialogCommands(DialogCommandBase):
         profiles = self._tracker().store.profiles
         name = profile.encode()
         if name not in profiles.names:
-            raise CommandError(NOT_FOUND, NO_PROFILE)
+            raise CommandError(NOT_FOUND, NO_PROFILE_MESSAGE)
         if value:
             members = self._run_profile_operation(
                 lambda: profiles.local_dialog_ids(name, value.encode())

@@ -14,7 +14,7 @@ from proxy.dialog.removal import is_dialog_removable
 from proxy.dialog.states import DialogState, EndReason
 from proxy.dialog.tracker import DialogTracker
 from proxy.errors import CorruptRecord
-from proxy.features.uac.dialog_requests import END_HEADERS
+from proxy.features.uac.dialog_requests import BYE_HEADERS_VARIABLE
 from proxy.versions.hlc import HybridClock
 from workers.control.commands.command import (
     INVALID_PARAMS,
@@ -40,15 +40,15 @@ class DialogCommandBase(CommandGroup):
 
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
-        self._tracked = create_dialog_tracker(child, HybridClock())
+        self._optional_tracker = create_dialog_tracker(child, HybridClock())
 
     # -- Lookup -------------------------------------------------------------------------------
 
     def _tracker(self) -> DialogTracker:
-        if self._tracked is None:
+        if self._optional_tracker is None:
             raise CommandError(NOT_FOUND, DIALOGS_DISABLED)
-        self._tracked.store.set_time(wall_ms())
-        return self._tracked
+        self._optional_tracker.store.set_time(wall_ms())
+        return self._optional_tracker
 
     def _iter_dialogs(self, ended: bool = False) -> Iterator[Dialog]:
         """Iterate over all dialogs that have not ended.
@@ -68,8 +68,8 @@ class DialogCommandBase(CommandGroup):
         store = self._tracker().store
         return not is_dialog_removable(dialog.encoded_record, store.wall, store.rules.delete_delay)
 
-    def _find_dialog(self, name: str) -> Dialog | None:
-        """Return the live dialog with this did, db_id or Call-ID, or None.
+    def _find_dialog(self, dialog_id: str) -> Dialog | None:
+        """Return the live dialog that has this dialog ID (`did`), database ID or Call-ID, or None.
 
         The dialogs of a transfer may share a Call-ID. The oldest one is then returned.
         """
@@ -77,14 +77,14 @@ class DialogCommandBase(CommandGroup):
         for dialog in self._iter_dialogs():
             with suppress(CorruptRecord):
                 record = dialog.record()
-                if name in (record.did, str(record.db_id)):
+                if dialog_id in (record.did, str(record.db_id)):
                     return dialog
-                if name == decode_for_json(record.call_id):
+                if dialog_id == decode_for_json(record.call_id):
                     alike.append((record.created_ms, record.dialog_id_number, dialog))
         return min(alike)[2] if alike else None
 
-    def _require_dialog(self, name: str) -> Dialog:
-        dialog = self._find_dialog(name)
+    def _require_dialog(self, dialog_id: str) -> Dialog:
+        dialog = self._find_dialog(dialog_id)
         if dialog is None:
             raise CommandError(NOT_FOUND, DIALOG_NOT_FOUND)
         return dialog
@@ -100,7 +100,7 @@ class DialogCommandBase(CommandGroup):
         if dialog.state in EARLY_STATES and owner not in {0, self._child.config.node.id}:
             self._terminate_via_owner(dialog)
             return
-        if headers and not dialog.set_variable(END_HEADERS, headers):
+        if headers and not dialog.set_variable(BYE_HEADERS_VARIABLE, headers):
             raise CommandError(INVALID_PARAMS, "The extra headers do not fit into the dialog")
         dialog.edit_record(partial(mark_for_termination, now=self._tracker().store.wall))
         send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)

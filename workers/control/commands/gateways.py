@@ -16,7 +16,7 @@ from typing import Any, Final
 from proxy.cluster.destinations import HEALTH_RECORD, GatewayStateStore
 from proxy.dialog.profiles import GATEWAY, gateway_quota
 from proxy.errors import TableFull
-from proxy.features.gateways.registration import STATES
+from proxy.features.gateways.registration import REGISTRATION_STATE_NAMES
 from proxy.gateways import health
 from proxy.gateways.gateway import PROBE_NEVER, GatewayEntry, gateway_profile_value
 from proxy.gateways.routes import DynamicRouter
@@ -51,7 +51,7 @@ from workers.control.commands.command import (
 )
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.gateways import (
-    DISPATCHER,
+    DISPATCHER_TABLE,
     GatewayDefinitionSource,
     GatewaySetDefinition,
     build_carrier_entry,
@@ -77,35 +77,41 @@ class GatewayTableCommands(CommandGroup):
 
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
-        self._table = child.tables.gateways
-        self._source = GatewayDefinitionSource(child.config.node.runtime_dir, child.tables.gateways)
+        self._state_table = child.tables.gateways
+        self._gateway_definitions = GatewayDefinitionSource(
+            child.config.node.runtime_dir, child.tables.gateways
+        )
         node = child.config.node.id
-        self._destinations = GatewayStateStore(child.tables.destinations, node, HybridClock())
+        self._replicated_states = GatewayStateStore(child.tables.destinations, node, HybridClock())
 
     def _state_row(self, entry: GatewayEntry) -> int:
         """Return the number of the gateway's row in the shared-memory table of gateway states.
 
         A row is allocated if the gateway has none yet. Only that allocation locks the table.
         """
-        row = self._table.find_row(entry.name.encode())
-        return row if row >= 0 else self._table.claim_row(entry.name.encode(), int(time.time()))
+        row = self._state_table.find_row(entry.name.encode())
+        return (
+            row if row >= 0 else self._state_table.claim_row(entry.name.encode(), int(time.time()))
+        )
 
     def _reload_tables(self) -> None:
         """Make the storage process reload the gateway tables, and wait until it has."""
         # A load already in progress may have missed the operator's latest changes.
-        self._poll_until(lambda: None if self._table.is_loading_from_db else True, RELOAD_TIMEOUT_S)
-        before, loads = self._table.snapshot_generation, self._table.db_load_attempts
+        self._poll_until(
+            lambda: None if self._state_table.is_loading_from_db else True, RELOAD_TIMEOUT_S
+        )
+        before, loads = self._state_table.snapshot_generation, self._state_table.db_load_attempts
         question = encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
         if not storage_mailbox(self._child).put(question):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
         if (
             self._poll_until(
-                lambda: self._table.db_load_attempts != loads or None, RELOAD_TIMEOUT_S
+                lambda: self._state_table.db_load_attempts != loads or None, RELOAD_TIMEOUT_S
             )
             is None
         ):
             raise CommandError(SERVER_ERROR, "The storage process is not responding")
-        if self._table.snapshot_generation == before:
+        if self._state_table.snapshot_generation == before:
             raise CommandError(SERVER_ERROR, "Failed to reload")
 
 
@@ -199,11 +205,11 @@ class GatewayCommands(GatewayTableCommands):
         capacities[res_name] = max(0, new_capacity)
         name = gateway_profile_value(entry.name, res_name).encode()
         if name in entry.resource_limits:  # a worker may not have allocated this row yet
-            self._table.claim_row(name, int(time.time()))
-        if (row := self._table.find_row(name)) >= 0:
-            self._table.write_u32(row, CALL_LIMIT_OVERRIDE, capacities[res_name] + 1)
+            self._state_table.claim_row(name, int(time.time()))
+        if (row := self._state_table.find_row(name)) >= 0:
+            self._state_table.write_u32(row, CALL_LIMIT_OVERRIDE, capacities[res_name] + 1)
         # A call that names no resource uses all of them.
-        self._table.write_u32(
+        self._state_table.write_u32(
             self._state_row(entry), CALL_LIMIT_OVERRIDE, min(capacities.values()) + 1
         )
         return "OK"
@@ -214,9 +220,9 @@ class GatewayCommands(GatewayTableCommands):
         done = self._reload_gateways()
         for entry in unique_gateway_entries(self._gateway_sets()):
             for name in (entry.name.encode(), *entry.resource_limits):
-                row = self._table.find_row(name)
+                row = self._state_table.find_row(name)
                 if row >= 0:
-                    self._table.write_u32(row, CALL_LIMIT_OVERRIDE, 0)
+                    self._state_table.write_u32(row, CALL_LIMIT_OVERRIDE, 0)
         return done
 
     # -- drouting -----------------------------------------------------------------------------
@@ -254,9 +260,9 @@ class GatewayCommands(GatewayTableCommands):
     def dr_reload_status(self, partition_name: str = "") -> dict[str, str]:
         """Show when the routing tables were last loaded."""
         self._gateway_sets()
-        if not self._source.table_data:
+        if not self._gateway_definitions.table_data:
             raise CommandError(NOT_FOUND, "No Data available yet")
-        return {"Date": time.ctime(self._source.table_data["read_at"])}
+        return {"Date": time.ctime(self._gateway_definitions.table_data["read_at"])}
 
     @command
     def dr_number_routing(self, number: str, group_id: int = 0, partition_name: str = "") -> Any:
@@ -278,7 +284,9 @@ class GatewayCommands(GatewayTableCommands):
     ) -> Any:
         """Show the state of all carriers or of one, or enable (1) or disable (0) a carrier."""
         carriers = self._router().carriers
-        used = {each.name[1:]: self._is_enabled(each) for each in self._source.carriers}
+        used = {
+            each.name[1:]: self._is_enabled(each) for each in self._gateway_definitions.carriers
+        }
         if not carrier_id:
             shown = [
                 {
@@ -337,39 +345,39 @@ class GatewayCommands(GatewayTableCommands):
     def reg_force_register(self, aor: str, contact: str, registrar: str) -> str:
         """Refresh an outbound registration now, regardless of its remaining time."""
         row = self._state_row(self._find_registrant(aor, contact, registrar))
-        if self._table.is_disabled(row):
+        if self._state_table.is_disabled(row):
             raise CommandError(SERVER_ERROR, "The registrant is disabled")
-        self._table.write_u64(row, REGISTERED_UNTIL, 0)
-        self._table.write_u64(row, REGISTERED_AT, 0)
+        self._state_table.write_u64(row, REGISTERED_UNTIL, 0)
+        self._state_table.write_u64(row, REGISTERED_AT, 0)
         return "OK"
 
     def _registrants(self) -> Iterator[GatewayEntry]:
         return (each for each in unique_gateway_entries(self._gateway_sets()) if each.register)
 
     def _find_registrant(
-        self, aor: str, contact: str, registrar: str, otherwise: str = "No such registrant"
+        self, aor: str, contact: str, registrar: str, not_found_message: str = "No such registrant"
     ) -> GatewayEntry:
         """Return the gateway whose outbound registration has this AoR, contact and registrar.
 
         The values are those that `reg_list` shows. A gateway without a configured contact matches
-        any contact. If no gateway matches, raise CommandError with the message `otherwise`.
+        any contact. If no gateway matches, raise CommandError with the message `not_found_message`.
         """
         for entry in self._registrants():
             where = entry.registrar or entry.uri
             if (entry.aor, entry.contact or contact, where) == (aor, contact, registrar):
                 return entry
-        raise CommandError(NOT_FOUND, otherwise)
+        raise CommandError(NOT_FOUND, not_found_message)
 
     def _format_registrant(self, entry: GatewayEntry) -> dict[str, Any]:
         row = self._state_row(entry)
-        until = self._table.read_u64(row, REGISTERED_UNTIL)
+        until = self._state_table.read_u64(row, REGISTERED_UNTIL)
         third_party = entry.third_party_registrant
         return {
             "AOR": entry.aor,
             "expires": entry.register,
-            "state": STATES[self._table.read_u32(row, REGISTRATION_STATE)],
-            "enabled": _yes_or_no(not self._table.is_disabled(row)),
-            "last_register_sent": time.ctime(self._table.read_u64(row, REGISTERED_AT)),
+            "state": REGISTRATION_STATE_NAMES[self._state_table.read_u32(row, REGISTRATION_STATE)],
+            "enabled": _yes_or_no(not self._state_table.is_disabled(row)),
+            "last_register_sent": time.ctime(self._state_table.read_u64(row, REGISTERED_AT)),
             "registration_t_out": time.ctime(until),
             "registrar": entry.registrar or entry.uri,
             "binding": entry.contact,
@@ -383,13 +391,18 @@ class GatewayCommands(GatewayTableCommands):
     # -- Shared helpers -----------------------------------------------------------------------
 
     def _gateway_sets(self) -> dict[str, GatewaySetDefinition]:
-        if self._source.reload_if_changed(self._child.config.gateways):
-            for entry in (*unique_gateway_entries(self._source.groups), *self._source.carriers):
+        if self._gateway_definitions.reload_if_changed(self._child.config.gateways):
+            for entry in (
+                *unique_gateway_entries(self._gateway_definitions.groups),
+                *self._gateway_definitions.carriers,
+            ):
                 with suppress(TableFull):
                     self._state_row(entry)
             # the workers may not have applied the new tables yet
-            sync_gateway_disabled_flags(self._source, self._table, self._destinations)
-        return self._source.groups
+            sync_gateway_disabled_flags(
+                self._gateway_definitions, self._state_table, self._replicated_states
+            )
+        return self._gateway_definitions.groups
 
     def _find_sets(self, name: str) -> list[GatewaySetDefinition]:
         """Return the gateway sets that match a set name or id given by the operator.
@@ -401,25 +414,25 @@ class GatewayCommands(GatewayTableCommands):
         if name in groups:
             return [groups[name]]
         alike = [each for title, each in groups.items() if title.rpartition(":")[2] == last]
-        return sorted(alike, key=lambda each: each.database_table != DISPATCHER)
+        return sorted(alike, key=lambda each: each.database_table != DISPATCHER_TABLE)
 
     def _router(self) -> DynamicRouter:
         self._gateway_sets()
-        router = build_gateways(self._source, self._table).router
+        router = build_gateways(self._gateway_definitions, self._state_table).router
         if router is None:
             raise CommandError(NOT_FOUND, "No Data available yet")
         return router
 
     def _set_enabled(self, entry: GatewayEntry, enabled: bool) -> None:
-        set_enabled_override(entry, enabled, self._destinations, wall_ms())
-        self._table.write_u32(self._state_row(entry), DISABLED, not enabled)
+        set_enabled_override(entry, enabled, self._replicated_states, wall_ms())
+        self._state_table.write_u32(self._state_row(entry), DISABLED, not enabled)
 
     def _is_enabled(self, entry: GatewayEntry) -> bool:
-        return not self._table.is_disabled(self._state_row(entry))
+        return not self._state_table.is_disabled(self._state_row(entry))
 
     def _is_usable(self, entry: GatewayEntry) -> bool:
         row = self._state_row(entry)
-        return self._is_enabled(entry) and not self._table.read_u32(row, DOWN)
+        return self._is_enabled(entry) and not self._state_table.read_u32(row, DOWN)
 
     def _active_calls(self, entry: GatewayEntry) -> int:
         return self._profile_size(entry.name.encode())
@@ -442,8 +455,8 @@ class GatewayCommands(GatewayTableCommands):
         found = []
         for resource, most in entry.call_limits_by_resource.items():
             name = gateway_profile_value(entry.name, resource).encode()
-            row = self._table.find_row(name if name in apart else entry.name.encode())
-            resized = self._table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
+            row = self._state_table.find_row(name if name in apart else entry.name.encode())
+            resized = self._state_table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
             most = resized - 1 if resized else most
             found.append({"name": resource, "max": most, "load": unnamed + apart.get(name, 0)})
         return found
@@ -452,43 +465,45 @@ class GatewayCommands(GatewayTableCommands):
         self, entry: GatewayEntry, group: GatewaySetDefinition, full: bool
     ) -> dict[str, Any]:
         row = self._state_row(entry)
-        down = self._table.read_u32(row, DOWN)
+        down = self._state_table.read_u32(row, DOWN)
         state = "Probing" if down else "Active"
         shown = {
             "URI": entry.uri,
-            "state": "Inactive" if self._table.is_disabled(row) else state,
-            "first_hit_counter": self._table.read_counter(row, CALLS_ATTEMPTED),
+            "state": "Inactive" if self._state_table.is_disabled(row) else state,
+            "first_hit_counter": self._state_table.read_counter(row, CALLS_ATTEMPTED),
             **({"socket": f"udp:{entry.socket}"} if entry.socket else {}),
             **_format_attrs(entry, "attr"),
         }
         if full:
-            priority = -entry.priority if group.database_table == DISPATCHER else entry.priority
+            priority = (
+                -entry.priority if group.database_table == DISPATCHER_TABLE else entry.priority
+            )
             shown |= {"weight": entry.weight, "priority": priority}
             shown |= {"description": entry.description} if entry.description else {}
         return shown
 
     def _drouting_state(self, entry: GatewayEntry) -> str:
         row = self._state_row(entry)
-        if self._table.is_disabled(row):
+        if self._state_table.is_disabled(row):
             return "Disabled MI"
-        if not self._table.read_u32(row, DOWN):
+        if not self._state_table.read_u32(row, DOWN):
             return "Active"
         return "Inactive" if entry.probing == PROBE_NEVER else "Probing"
 
-    def _find_lb_destination(self, number: str) -> GatewayEntry:
+    def _find_lb_destination(self, destination_id: str) -> GatewayEntry:
         for entry in unique_gateway_entries(self._gateway_sets()):
-            if entry.calls and number in {str(entry.number or ""), entry.name}:
+            if entry.calls and destination_id in {str(entry.number or ""), entry.name}:
                 return entry
         raise CommandError(NOT_FOUND, "Destination ID not found")
 
-    def _format_gateway(self, entry: GatewayEntry, elsewhere: dict[str, str]) -> dict[str, Any]:
-        table, row = self._table, self._state_row(entry)
+    def _format_gateway(self, entry: GatewayEntry, state_by_site: dict[str, str]) -> dict[str, Any]:
+        table, row = self._state_table, self._state_row(entry)
         down = bool(table.read_u32(row, DOWN))
-        tried, rang = (
+        attempted_calls, ringing_calls = (
             table.read_counter(row, CALLS_ATTEMPTED),
             table.read_counter(row, CALLS_RINGING),
         )
-        rests_ms = table.read_u64(row, PAUSED_UNTIL) - wall_ms()
+        pause_left_ms = table.read_u64(row, PAUSED_UNTIL) - wall_ms()
         return {
             "name": entry.name,
             "uri": entry.uri,
@@ -496,23 +511,23 @@ class GatewayCommands(GatewayTableCommands):
             "up": not down,
             "reason": table.down_reason(row).decode("utf-8", "replace") if down else "",
             "since": table.read_u64(row, CHANGED_AT) or None,
-            "rests_seconds": max(0, rests_ms // 1_000),
+            "rests_seconds": max(0, pause_left_ms // 1_000),
             "calls": self._active_calls(entry),
             "most_calls": entry.calls or None,
             "share": self._local_quota(entry),
             "per_second": entry.per_second or None,
-            "tried": tried,
+            "tried": attempted_calls,
             "answered": table.read_counter(row, CALLS_ANSWERED),
             "unheard": table.read_counter(row, RESPONSE_TIMEOUTS),
             "refused_full": table.read_counter(row, OVER_CALL_LIMIT),
             "refused_too_fast": table.read_counter(row, OVER_CPS_LIMIT),
-            "post_dial_delay_ms": round(table.read_counter(row, POST_DIAL_DELAY_MS) / rang)
-            if rang
+            "post_dial_delay_ms": round(table.read_counter(row, POST_DIAL_DELAY_MS) / ringing_calls)
+            if ringing_calls
             else None,
             "failures": {
                 str(code): count for code, count in sorted(table.failures_by_code(row).items())
             },
-            "other_sites": elsewhere,
+            "other_sites": state_by_site,
         }
 
     def _local_quota(self, entry: GatewayEntry) -> int | None:
@@ -530,19 +545,19 @@ class GatewayCommands(GatewayTableCommands):
         """Return the up/down state that other sites report, by gateway name and site."""
         here = self._child.config.node.site.encode()
         found: defaultdict[str, dict[str, str]] = defaultdict(dict)
-        for fact in self._destinations.records_of_kind(HEALTH_RECORD):
+        for fact in self._replicated_states.records_of_kind(HEALTH_RECORD):
             site, name = (decode_for_json(each) for each in (fact.subject[0], fact.subject[-1]))
             if fact.subject[0] != here:
                 found[name][site] = "down" if fact.payload[:1] == b"\1" else "up"
         return found
 
-    def _reload_gateways(self, inherits: bool = True) -> str:
+    def _reload_gateways(self, preserve_states: bool = True) -> str:
         if not any(each.table for each in self._child.config.gateways.values()):
             raise CommandError(
                 SERVER_ERROR, "No [gateways] set uses a table: reload the configuration instead"
             )
         self._reload_tables()
-        if not inherits:
+        if not preserve_states:
             self._reset_states()
         return "OK"
 
@@ -552,13 +567,13 @@ class GatewayCommands(GatewayTableCommands):
         self._gateway_sets()
         read = (
             entry
-            for group in self._source.groups.values()
+            for group in self._gateway_definitions.groups.values()
             if group.database_table
             for entry in group.members
         )
-        for entry in (*read, *self._source.carriers):
+        for entry in (*read, *self._gateway_definitions.carriers):
             self._set_enabled(entry, entry.enabled)
-            health.set_gateway_health(self._table, self._state_row(entry), False, b"", now_ms)
+            health.set_gateway_health(self._state_table, self._state_row(entry), False, b"", now_ms)
 
 
 def _yes_or_no(value: bool) -> str:

@@ -45,13 +45,13 @@ from workers.tables.runtime_dir import HISTORY_FILE
 MAX_EVENTS: Final = 1_000
 # how many recent events are scanned for phones that are not registered
 MAX_SCANNED_EVENTS: Final = 20_000
-STATE_REACHABLE, STATE_PUSH_ONLY, STATE_GONE, STATE_WRONG_PASSWORD = (
+STATE_REACHABLE, STATE_PUSH_ONLY, STATE_OFFLINE, STATE_WRONG_PASSWORD = (
     "there",
     "asleep",
     "gone",
     "wrong password",
 )
-STATES: Final = (STATE_WRONG_PASSWORD, STATE_GONE, STATE_PUSH_ONLY, STATE_REACHABLE)
+STATES: Final = (STATE_WRONG_PASSWORD, STATE_OFFLINE, STATE_PUSH_ONLY, STATE_REACHABLE)
 
 
 class HistoryCommands(CommandGroup):
@@ -125,26 +125,26 @@ class HistoryCommands(CommandGroup):
         is_open = not flow or streams is None or streams.flow_tables.is_open(flow)
         if is_open and not binding.is_unresponsive:
             return STATE_REACHABLE
-        return STATE_PUSH_ONLY if PUSH_TOKEN in binding.extensions else STATE_GONE
+        return STATE_PUSH_ONLY if PUSH_TOKEN in binding.extensions else STATE_OFFLINE
 
-    def _unregistered_phones(self, here: set[bytes]) -> Iterator[dict[str, str]]:
+    def _unregistered_phones(self, registered_aors: set[bytes]) -> Iterator[dict[str, str]]:
         """Yield a `phone_list` row for each AoR that is in the event history but is not registered.
 
-        `here` holds the AoRs that are currently registered. A row describes the AoR's most recent
-        loss of registration or wrong password.
+        `registered_aors` holds the AoRs that are currently registered. A row describes the AoR's
+        most recent loss of registration or wrong password.
         """
         kept, last = self.open_history_or_empty(), dict[bytes, HistoryEvent]()
-        for thread in (EventCategory.GONE, EventCategory.FAILURES):
+        for thread in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
             for event in islice(kept.newest_events_in_category(thread), MAX_SCANNED_EVENTS):
                 if event.kind in UNREGISTERED_KINDS or _is_wrong_password(event):
                     before = last.get(event.who)
                     if before is None or before.last_ms < event.last_ms:
                         last[event.who] = event
         for who, event in last.items():
-            if who not in here:
+            if who not in registered_aors:
                 yield {
                     "phone": decode_for_json(who),
-                    "state": STATE_GONE
+                    "state": STATE_OFFLINE
                     if event.kind in UNREGISTERED_KINDS
                     else STATE_WRONG_PASSWORD,
                     "since": format_clock_time(event.last_ms // 1_000),
@@ -154,9 +154,9 @@ class HistoryCommands(CommandGroup):
                     else "",
                 }
 
-    def resolve_search_term(self, about: str) -> list[bytes]:
+    def resolve_search_term(self, search_term: str) -> list[bytes]:
         """Return the AoRs and numbers that match a search term: none, one or several."""
-        kept, said = self.open_history_or_empty(), about.strip()
+        kept, said = self.open_history_or_empty(), search_term.strip()
         digits = normalize_phone_number(said)
         if not digits or kept.search(said.encode(), 1):
             return [said.encode()] if said else []
@@ -206,12 +206,12 @@ def _is_wrong_password(event: HistoryEvent) -> bool:
 def describe_history_event(
     history: History,
     event: HistoryEvent,
-    about: bytes,
-    words: HistoryEventFormatter = PLAIN_FORMATTER,
+    search_term: bytes,
+    formatter: HistoryEventFormatter = PLAIN_FORMATTER,
 ) -> str:
     """Describe an event in one sentence, adding context from related events."""
     since = _describe_offline_since(history, event) if event.refuser == NO_PHONE else ""
-    return format_event_sentence(event, about, words) + since
+    return format_event_sentence(event, search_term, formatter) + since
 
 
 def _describe_offline_since(history: History, call: HistoryEvent) -> str:

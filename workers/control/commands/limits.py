@@ -31,7 +31,7 @@ class LimitCommands(CommandGroup):
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
         self._pipes = child.tables.pipes
-        self._sources = child.tables.sources
+        self._source_bans = child.tables.sources
 
     @command
     def rl_list(self, pipe: str = "", filter: str = "", filter_out: str = "") -> dict[str, Any]:
@@ -110,7 +110,7 @@ class LimitCommands(CommandGroup):
     @command
     def pike_list(self) -> dict[str, list[str]]:
         """List the banned source addresses."""
-        banned = [] if self._sources is None else self._sources.list_bans(monotonic_ms())
+        banned = [] if self._source_bans is None else self._source_bans.list_bans(monotonic_ms())
         return {"IPs": [format_source_key(source) for source, _ in sorted(banned)]}
 
     @runs_inline

@@ -12,7 +12,7 @@ from proxy.limits import bounds
 from proxy.registrar.binding import Binding, decode
 from proxy.registrar.contact_id import contact_id
 from proxy.registrar.edit import LocationEditor
-from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, REGISTERED_SINCE, REMOVED
+from proxy.registrar.layout import BEHIND_NAT, OPERATOR_FLAG_SHIFT, REGISTERED_SINCE, REMOVED
 from proxy.shm.history import EventKind, HistoryEvent
 from proxy.sip.headers import parse_contacts
 from proxy.sip.socket_names import to_opensips_socket
@@ -32,12 +32,12 @@ from workers.settings.registrar_rules import build_registrar_rules
 from workers.system.clocks import wall_ms
 from workers.system.version import VERSION
 
-TABLE: Final = "location"
+LOCATION_TABLE_NAME: Final = "location"
 CONTROL_CALL_ID: Final = b"added-by-sipherd-ctl"
-NAT: Final = "NAT"  # the cflag's name in OpenSIPS' default script
-MAX_USER_FLAGS: Final = (REMOVED >> FLAG_SHIFT) - 1
+NAT_CFLAG_NAME: Final = "NAT"  # the cflag's name in OpenSIPS' default script
+MAX_USER_FLAGS: Final = (REMOVED >> OPERATOR_FLAG_SHIFT) - 1
 
-_SCHEME: Final = re.compile(r"(?:sips?|tel|urn):", re.IGNORECASE)
+_URI_SCHEME_PATTERN: Final = re.compile(r"(?:sips?|tel|urn):", re.IGNORECASE)
 
 
 class LocationCommands(CommandGroup):
@@ -46,7 +46,9 @@ class LocationCommands(CommandGroup):
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
         self._table = child.tables.location
-        self._editor = LocationEditor(self._table, build_registrar_rules(child), HybridClock())
+        self._location_editor = LocationEditor(
+            self._table, build_registrar_rules(child), HybridClock()
+        )
 
     @command
     def ul_dump(self, brief: bool = False, index: int = 0, counter: int = 0) -> dict[str, Any]:
@@ -60,7 +62,7 @@ class LocationCommands(CommandGroup):
                 if not brief:
                     entry["Contacts"] = [_format_contact(key, each, now) for each in bindings]
                 phones.append(entry)
-        domain = {"name": TABLE, "hash_size": self._table.capacity, "AORs": phones}
+        domain = {"name": LOCATION_TABLE_NAME, "hash_size": self._table.capacity, "AORs": phones}
         paged = {"count": self._table.count_aors_and_bindings()[0]} if index or counter else {}
         return {**paged, "Domains": [domain]}
 
@@ -102,7 +104,7 @@ class LocationCommands(CommandGroup):
         added.user_agent = f"sipherd ctl {VERSION}".encode()
         added.origin = self._child.config.node.id
         added.flags = _binding_flags(flags, cflags)
-        self._editor.add_binding(key, added, now, wall_ms())
+        self._location_editor.add_binding(key, added, now, wall_ms())
         return "OK"
 
     @runs_inline
@@ -110,7 +112,7 @@ class LocationCommands(CommandGroup):
     def ul_rm(self, table_name: str, aor: str) -> str:
         """Remove an AoR with all its contacts."""
         key = self._aor_key(table_name, aor)
-        if not self._editor.remove_aor(key, wall_ms()):
+        if not self._location_editor.remove_aor(key, wall_ms()):
             raise CommandError(NOT_FOUND, "AOR not found")
         self._child.log.add_to_history(_operator_removal_event(key))
         return "OK"
@@ -121,7 +123,7 @@ class LocationCommands(CommandGroup):
         """Remove one contact from an AoR."""
         key = self._aor_key(table_name, aor)
         uri = _contact_uri(contact)
-        if not self._editor.remove_contact(key, uri, int(time.time()), wall_ms()):
+        if not self._location_editor.remove_contact(key, uri, int(time.time()), wall_ms()):
             raise CommandError(NOT_FOUND, "Contact not found")
         self._child.log.add_to_history(_operator_removal_event(key))
         return "OK"
@@ -139,12 +141,12 @@ class LocationCommands(CommandGroup):
         The AoR may be user@host, a URI, or a bare username, to which the first local domain is
         added.
         """
-        if table_name != TABLE:
+        if table_name != LOCATION_TABLE_NAME:
             raise CommandError(NOT_FOUND, "Table not found", "The only table is location.")
-        uri = aor if _SCHEME.match(aor) else f"sip:{aor}"
+        uri = aor if _URI_SCHEME_PATTERN.match(aor) else f"sip:{aor}"
         if "@" not in uri and uri[:4].lower() in {"sip:", "sips"}:
             uri = f"{uri}@{self._first_domain()}"
-        domains = self._editor.rules.domains
+        domains = self._location_editor.rules.domains
         try:
             parsed = parse_uri(uri.encode())
             keys = [domains.aor_key_for_uri(parsed), *domains.fallback_aors(parsed)]
@@ -191,8 +193,8 @@ def _format_contact(key: bytes, binding: Binding, now: int) -> dict[str, Any]:
     if binding.path:
         shape["Path"] = decode_for_json(binding.path)
     shape["State"] = "CS_NEW"
-    shape["Flags"] = binding.flags >> FLAG_SHIFT
-    shape["Cflags"] = NAT if binding.flags & BEHIND_NAT else ""
+    shape["Flags"] = binding.flags >> OPERATOR_FLAG_SHIFT
+    shape["Cflags"] = NAT_CFLAG_NAME if binding.flags & BEHIND_NAT else ""
     shape["Socket"] = decode_for_json(to_opensips_socket(binding.socket)) if binding.socket else ""
     shape["Methods"] = binding.methods
     if REGISTERED_SINCE in binding.extensions:
@@ -220,9 +222,9 @@ def _binding_flags(flags: int, cflags: str) -> int:
     """
     if not 0 <= flags <= MAX_USER_FLAGS:
         raise CommandError(INVALID_PARAMS, f"Invalid params: flags must be 0 to {MAX_USER_FLAGS}")
-    if cflags.strip() not in {"", "0", NAT}:
-        raise CommandError(INVALID_PARAMS, f"Invalid params: the only cflag is {NAT}")
-    return flags << FLAG_SHIFT | (BEHIND_NAT if cflags.strip() == NAT else 0)
+    if cflags.strip() not in {"", "0", NAT_CFLAG_NAME}:
+        raise CommandError(INVALID_PARAMS, f"Invalid params: the only cflag is {NAT_CFLAG_NAME}")
+    return flags << OPERATOR_FLAG_SHIFT | (BEHIND_NAT if cflags.strip() == NAT_CFLAG_NAME else 0)
 
 
 def _parse_q_value(q: str) -> int:

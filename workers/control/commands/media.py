@@ -26,7 +26,7 @@ from workers.runtime.media_relays import (
 )
 from workers.system.clocks import wall_ms
 
-PROBE_FIRST: Final = "2"
+ENABLE_AFTER_PROBE: Final = "2"
 
 
 class MediaCommands(GatewayTableCommands):
@@ -48,7 +48,7 @@ class MediaCommands(GatewayTableCommands):
         """Enable (1), enable after a successful probe (2) or disable (0) an rtpengine instance for
         new calls, in all sets or in `setid`.
         """
-        wanted = enable == PROBE_FIRST or convert_parameter("enable", enable, bool)
+        wanted = enable == ENABLE_AFTER_PROBE or convert_parameter("enable", enable, bool)
         sets, now_ms = self._relay_sets(), wall_ms()
         some = sets if setid is None else {setid: sets.get(setid, [])}
         address = url.removeprefix("udp:")
@@ -56,14 +56,14 @@ class MediaCommands(GatewayTableCommands):
         if entry is None:
             raise CommandError(NOT_FOUND, "RTPEngine not found")
         if setid is None:
-            set_relay_enabled_in_all_sets(sets, entry, wanted, self._destinations, now_ms)
+            set_relay_enabled_in_all_sets(sets, entry, wanted, self._replicated_states, now_ms)
         else:
-            set_relay_enabled(setid, entry, wanted, self._destinations, now_ms)
+            set_relay_enabled(setid, entry, wanted, self._replicated_states, now_ms)
         row = self._state_row(entry)
-        if enable == PROBE_FIRST:
-            health.set_gateway_health(self._table, row, True, b"to be probed", now_ms)
-        self._table.write_u32(
-            row, DISABLED, not is_relay_enabled_in_any_set(sets, entry, self._destinations)
+        if enable == ENABLE_AFTER_PROBE:
+            health.set_gateway_health(self._state_table, row, True, b"to be probed", now_ms)
+        self._state_table.write_u32(
+            row, DISABLED, not is_relay_enabled_in_any_set(sets, entry, self._replicated_states)
         )
         return "OK"
 
@@ -78,17 +78,19 @@ class MediaCommands(GatewayTableCommands):
         return "OK"
 
     def _relay_sets(self) -> MediaRelaySets:
-        self._source.reload_if_changed(self._child.config.gateways)
-        return build_media_relay_sets(self._child.config.media, self._source.table_data)
+        self._gateway_definitions.reload_if_changed(self._child.config.gateways)
+        return build_media_relay_sets(
+            self._child.config.media, self._gateway_definitions.table_data
+        )
 
-    def _format_relay(self, number: int, index: int, entry: GatewayEntry) -> dict[str, Any]:
+    def _format_relay(self, set_id: int, index: int, entry: GatewayEntry) -> dict[str, Any]:
         row = self._state_row(entry)
-        down = int(self._table.read_u32(row, DOWN))
+        down = int(self._state_table.read_u32(row, DOWN))
         return {
             "url": f"udp:{entry.uri}",
             "index": index,
             "weight": entry.weight,
-            "disabled": int(not is_relay_enabled(number, entry, self._destinations)),
+            "disabled": int(not is_relay_enabled(set_id, entry, self._replicated_states)),
             "down": down,
             "recheck_ticks": down,
         }

@@ -105,8 +105,12 @@ class ScriptTableCommands(CommandGroup):
         return ScriptTable(name, child.tables.scripts[name], settings.seconds, writer)
 
 
-def _format_value(value: Value, ends_ms: int) -> dict[str, Any]:
-    left = {} if ends_ms == NEVER_EXPIRES else {"seconds": max(0, (ends_ms - wall_ms()) // 1_000)}
+def _format_value(value: Value, expires_at_ms: int) -> dict[str, Any]:
+    left = (
+        {}
+        if expires_at_ms == NEVER_EXPIRES
+        else {"seconds": max(0, (expires_at_ms - wall_ms()) // 1_000)}
+    )
     return {"value": decode_for_json(value) if isinstance(value, bytes) else value, **left}
 
 

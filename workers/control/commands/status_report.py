@@ -54,7 +54,7 @@ class StatusReportCommands(CommandGroup):
 
     def __init__(self, child: ChildProcessContext) -> None:
         super().__init__(child)
-        self._groups = {
+        self._status_readers_by_group = {
             "core": self._server_status,
             "gateways": self._gateway_statuses,
             "databases": self._database_statuses,
@@ -93,7 +93,7 @@ class StatusReportCommands(CommandGroup):
         """List the status identifiers of all groups or of one."""
         if group:
             return {"Group": group, "Identifiers": [part.name for part in self._identifiers(group)]}
-        return [self.sr_list_identifiers(each) for each in self._groups]
+        return [self.sr_list_identifiers(each) for each in self._status_readers_by_group]
 
     def _format_group(
         self, group: str, formatter: Callable[[StatusReportEntry], dict[str, Any]]
@@ -106,7 +106,7 @@ class StatusReportCommands(CommandGroup):
             return [formatter(part) for part in self._identifiers(group)]
         return [
             {"Name": each, "Identifiers": self._format_group(each, formatter)}
-            for each in self._groups
+            for each in self._status_readers_by_group
         ]
 
     def _identifiers(self, group: str) -> list[StatusReportEntry]:
@@ -114,10 +114,10 @@ class StatusReportCommands(CommandGroup):
 
         The list is empty if the server does not use the feature that the group reports on.
         """
-        if group not in self._groups:
+        if group not in self._status_readers_by_group:
             raise CommandError(NOT_FOUND, "Group not found", "`sr_list_identifiers` lists them.")
         with suppress(CommandError):
-            return list(self._groups[group]())
+            return list(self._status_readers_by_group[group]())
         return []
 
     def _server_status(self) -> Iterator[StatusReportEntry]:
@@ -150,21 +150,22 @@ class StatusReportCommands(CommandGroup):
             yield StatusReportEntry(str(each["cluster_id"]), status, each["why"])
 
 
-def _find_identifier(parts: list[StatusReportEntry], name: str) -> StatusReportEntry:
+def _find_identifier(entries: list[StatusReportEntry], name: str) -> StatusReportEntry:
     """Return the status entry of the component with the given name, or raise CommandError."""
-    for part in parts:
+    for part in entries:
         if part.name == name:
             return part
     raise CommandError(NOT_FOUND, "Identifier not found")
 
 
-def _format_status(part: StatusReportEntry) -> dict[str, Any]:
+def _format_status(entry: StatusReportEntry) -> dict[str, Any]:
     """Format a component's readiness, status code and details as the `sr_*` commands show them."""
-    return {"Readiness": part.status > 0, "Status": part.status, "Details": part.details}
+    return {"Readiness": entry.status > 0, "Status": entry.status, "Details": entry.details}
 
 
-def _format_reports(part: StatusReportEntry) -> list[dict[str, Any]]:
+def _format_reports(entry: StatusReportEntry) -> list[dict[str, Any]]:
     """Format a component's status events for the output of `sr_list_reports`, oldest first."""
     return [
-        {"Timestamp": at, "Date": time.ctime(at), "Log": event} for at, event in sorted(part.events)
+        {"Timestamp": at, "Date": time.ctime(at), "Log": event}
+        for at, event in sorted(entry.events)
     ]

@@ -22,11 +22,11 @@ from workers.control.commands.command import (
 from workers.settings.tracing import normalize_hep_collector
 from workers.system.wakeups import signal_eventfd
 
-FILTERS: Final = ("caller", "callee", "ip")
+TRACE_FILTER_NAMES: Final = ("caller", "callee", "ip")
 # the tracer polls ten times a second; this allows for a busy machine
 TRACER_TIMEOUT_S: Final = 10.0
-BAD_VALUE: Final = 400  # OpenSIPS error codes
-REFUSED: Final = 500
+BAD_VALUE_ERROR_CODE: Final = 400  # OpenSIPS error codes
+REJECTED_ERROR_CODE: Final = 500
 MAX_VALUE_LENGTH: Final = 256
 
 
@@ -45,10 +45,11 @@ class TraceCommands(CommandGroup):
         }
         traces = self._traces()
         if id in {CONFIGURED_TRACE_NAME, *(each.name for each in traces)}:
-            raise CommandError(REFUSED, "Bad parameter value", "This id is in use.")
+            raise CommandError(REJECTED_ERROR_CODE, "Bad parameter value", "This id is in use.")
         if len(traces) >= bounds.MAX_TRACES:
             raise CommandError(
-                REFUSED, f"The limit of {len(traces)} traces is reached: stop one with trace_stop"
+                REJECTED_ERROR_CODE,
+                f"The limit of {len(traces)} traces is reached: stop one with trace_stop",
             )
         ends_at = int(time.time()) + self._child.config.trace.longest_seconds
         self._send_to_tracer(
@@ -61,7 +62,9 @@ class TraceCommands(CommandGroup):
         """Stop a trace that was started with trace_start."""
         found = self._find_trace(id)
         if found is None or not found.ends_at:
-            raise CommandError(BAD_VALUE, "Bad parameter value", "`trace` lists the traces.")
+            raise CommandError(
+                BAD_VALUE_ERROR_CODE, "Bad parameter value", "`trace` lists the traces."
+            )
         self._send_to_tracer({"end": id}, lambda: self._find_trace(id) is None)
         return "OK"
 
@@ -74,9 +77,13 @@ class TraceCommands(CommandGroup):
             return self._list_traces(id)
         configured = self._child.config.trace.hep
         if mode.lower() not in {"on", "off"} or id not in {"", CONFIGURED_TRACE_NAME}:
-            raise CommandError(REFUSED, "Bad parameter value", "trace mode should be 'on' or 'off'")
+            raise CommandError(
+                REJECTED_ERROR_CODE, "Bad parameter value", "trace mode should be 'on' or 'off'"
+            )
         if configured is None:
-            raise CommandError(REFUSED, "[trace] hep is not set", "`trace_start` starts a trace.")
+            raise CommandError(
+                REJECTED_ERROR_CODE, "[trace] hep is not set", "`trace_start` starts a trace."
+            )
         is_on = mode.lower() == "on"
         self._send_to_tracer(
             {"on": is_on}, lambda: (self._find_trace(CONFIGURED_TRACE_NAME) is not None) == is_on
@@ -95,7 +102,9 @@ class TraceCommands(CommandGroup):
             state = "on" if is_on else "off"
             return {"global": state, "trace destinations": [*found.values()]}
         if name not in found:
-            raise CommandError(BAD_VALUE, "Bad trace id value", "`trace` lists the traces.")
+            raise CommandError(
+                BAD_VALUE_ERROR_CODE, "Bad trace id value", "`trace` lists the traces."
+            )
         return {"trace destinations": [found[name]]}
 
     def _traces(self) -> list[Trace]:
@@ -104,7 +113,7 @@ class TraceCommands(CommandGroup):
     def _find_trace(self, name: str) -> Trace | None:
         return next((each for each in self._traces() if each.name == name), None)
 
-    def _send_to_tracer(self, order: dict[str, Any], is_done: Callable[[], bool]) -> None:
+    def _send_to_tracer(self, tracer_command: dict[str, Any], is_done: Callable[[], bool]) -> None:
         """Send a command to the tracer process and wait until it has taken effect.
 
         The tracer passes the change on to the workers. `is_done` is polled to detect completion;
@@ -112,11 +121,12 @@ class TraceCommands(CommandGroup):
         """
         ring = self._child.tables.traced
         is_left = (
-            ring.push_with_long_timeout(INTERNAL_LISTENER, b"", 0, orjson.dumps(order)) != FULL
+            ring.push_with_long_timeout(INTERNAL_LISTENER, b"", 0, orjson.dumps(tracer_command))
+            != FULL
         )
         signal_eventfd(self._child.wakeup_fd)
         if not is_left or not self._poll_until(lambda: is_done() or None, TRACER_TIMEOUT_S):
-            raise CommandError(REFUSED, "The tracer is busy: try again")
+            raise CommandError(REJECTED_ERROR_CODE, "The tracer is busy: try again")
 
 
 def _format_trace(trace: Trace) -> dict[str, Any]:
@@ -124,7 +134,7 @@ def _format_trace(trace: Trace) -> dict[str, Any]:
     shown = {"name": trace.name, "type": "HEP", "uri": trace.collector}
     if not trace.ends_at:
         return {**shown, "state": "on"}
-    filters = [{name: value} for name in FILTERS if (value := getattr(trace, name))]
+    filters = [{name: value} for name in TRACE_FILTER_NAMES if (value := getattr(trace, name))]
     left = max(0, trace.ends_at - int(time.time()))
     return {**shown, "state": "dynamic", "seconds left": left, "filters": filters}
 
@@ -152,14 +162,16 @@ def _parse_collector_uri(uri: str) -> str:
         raise CommandError(INVALID_PARAMS, f"Invalid params: uri {error}") from None
 
 
-def _parse_filters(words: list[str]) -> dict[str, str]:
+def _parse_filters(filters: list[str]) -> dict[str, str]:
     """Parse name=value trace filters, skipping the empty ones that the control panel sends."""
     found: dict[str, str] = {}
-    for word in words:
+    for word in filters:
         name, _, value = word.partition("=")
         name = name.strip().lower()
-        if name not in FILTERS:
-            raise CommandError(INVALID_PARAMS, f"Invalid params: filter takes {', '.join(FILTERS)}")
+        if name not in TRACE_FILTER_NAMES:
+            raise CommandError(
+                INVALID_PARAMS, f"Invalid params: filter takes {', '.join(TRACE_FILTER_NAMES)}"
+            )
         if value:
             found[name] = (
                 _parse_ip_filter(value) if name == "ip" else _parse_party_filter(name, value)

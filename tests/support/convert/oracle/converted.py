@@ -13,8 +13,8 @@ from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, SERVER, Cas
 from tests.support.convert.oracle.original import call_label, fill_database
 from workers.convert.conversion import ConversionResult
 from workers.convert.differences import describe_step, find_differences
-from workers.convert.report import DECIDE
-from workers.convert.scenarios import PASSWORD, Captured, Flow, ScenarioPlayer, Step
+from workers.convert.report import VERDICT_NEEDS_DECISION
+from workers.convert.scenarios import PASSWORD, CapturedMessage, Flow, ScenarioPlayer, Step
 from workers.testing.fake_gateways import FakeGateways
 from workers.testing.fake_worker import address
 from workers.testing.policy_kit import PolicyKit
@@ -40,7 +40,7 @@ class KitNetwork:
         listener = self.listeners.index((flow.transport, flow.server))
         self.sent += self.world.deliver(data, address(source), listener)
 
-    def receive(self, wait_s: float) -> list[Captured]:
+    def receive(self, wait_s: float) -> list[CapturedMessage]:
         start = self.world.now
         self.sent += self.world.wait(0)
         while not self.sent and self.world.now < start + wait_s:
@@ -52,7 +52,7 @@ class KitNetwork:
             if flow.peer == SERVER:  # a spiral
                 self.send(flow, each.data)
             else:
-                found.append(Captured(flow, each.data, each.at - start))
+                found.append(CapturedMessage(flow, each.data, each.at - start))
         return found + (self.receive(0) if self.sent else [])
 
 
@@ -65,7 +65,7 @@ def convert_case(case: Case, folder: Path) -> ConversionResult:
 
 def list_decisions(made: ConversionResult) -> list[str]:
     """Return the report's lines that need a decision."""
-    rows = [each for each in made.line_reports if each.entry.verdict == DECIDE]
+    rows = [each for each in made.line_reports if each.entry.verdict == VERDICT_NEEDS_DECISION]
     return [f"{each.line.text.strip()}  <- {each.entry.explanation}" for each in rows]
 
 
@@ -101,7 +101,7 @@ def _build_kit(case: Case, folder: Path) -> PolicyKit:
 
 
 def _without(pattern: str, steps: list[Step]) -> list[Step]:
-    def strip(each: Captured) -> Captured:
+    def strip(each: CapturedMessage) -> CapturedMessage:
         return each._replace(data=re.sub(pattern.encode(), b"", each.data))
 
     return [(name, list(map(strip, found))) for name, found in steps]

@@ -13,8 +13,12 @@ from pathlib import Path
 
 from proxy.errors import SipherdError
 from tests.support.convert.oracle.cases import DATABASE_URL, DOMAIN, MAIN_ROUTE, SERVER, Case
-from workers.convert.comparison import PROGRAMS, find_opensips_modules, find_peer_addresses
-from workers.convert.scenarios import PHONES, Captured, ScenarioPlayer, Step
+from workers.convert.comparison import (
+    SERVER_COMMAND_ARGUMENTS,
+    find_opensips_modules,
+    find_peer_addresses,
+)
+from workers.convert.scenarios import PHONE_HOSTS, CapturedMessage, ScenarioPlayer, Step
 from workers.convert.stage import SocketNetwork, run_isolated, running_server
 
 ROOTS = (Path("/"), Path(sys.prefix) / "debian")  # ./test unpacks the database modules
@@ -89,7 +93,7 @@ class PolledNetwork(SocketNetwork):
             return False
         return True
 
-    def receive(self, wait_s: float) -> list[Captured]:
+    def receive(self, wait_s: float) -> list[CapturedMessage]:
         start = time.monotonic()
         if wait_s:
             self.selector.select(wait_s)
@@ -129,7 +133,11 @@ def _play_group(cases: list[Case], folder: Path) -> Results:
         with closing(sqlite3.connect(database)) as connection:
             fill_database(connection, first)
     script = first.head.replace(DATABASE_URL, f"sqlite:///{database}") + _combine(cases)
-    words = PROGRAMS[first.program].replace("-m 64", "-m 16").format(file=file, folder=folder)
+    words = (
+        SERVER_COMMAND_ARGUMENTS[first.program]
+        .replace("-m 64", "-m 16")
+        .format(file=file, folder=folder)
+    )
     command = [first.program, *words.split()]
     if first.program == "kamailio":
         command += ["-L", ":".join(map(str, _find("usr/lib/*/kamailio/modules")))]
@@ -140,7 +148,7 @@ def _play_group(cases: list[Case], folder: Path) -> Results:
     peers = {*find_peer_addresses(text), *((f"192.0.2.{n}", 5060) for n in range(50, 56))}
     ports = {5060, *map(int, re.findall(r"\b50[6-9]\d\b", text))}
     own = re.findall(r"(?:listen|socket)=\w+:([\d.]+)", script)
-    hosts = {*(host for host, _ in peers), *PHONES.values()} - {*own, CONTROL[0]}
+    hosts = {*(host for host, _ in peers), *PHONE_HOSTS.values()} - {*own, CONTROL[0]}
     results: Results = {}
     with (
         closing(PolledNetwork([(host, port) for host in hosts for port in ports])) as network,
@@ -151,7 +159,7 @@ def _play_group(cases: list[Case], folder: Path) -> Results:
             network.ask(f"c{number}")
             network.quiet_s = 0.15 if "tcp" in f"{case}".lower() else 0.0  # other processes
             player = ScenarioPlayer(network, DOMAIN, call_label(case))
-            player.past_calls = past
+            player.past_call_ids = past
             results[case.name] = [player.play(each) for each in case.scenarios]
     return results
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from proxy.features.auth.result_cache import (
-    ABSENT,
-    FOUND,
-    UNKNOWN,
+    RESULT_FOUND,
+    RESULT_NOT_FOUND,
+    RESULT_UNKNOWN,
     UserCache,
 )
 from proxy.shm.answer_table import QueryCacheTable
@@ -40,34 +40,36 @@ def cache(tmp_path: Path) -> UserCache:
 
 def fill_with_unknown_users(cache: UserCache, now: int = NOW) -> int:
     """Cache negative results for many unknown user names; return how many were stored."""
-    return sum(cache.store_result(b"nobody %d" % n, ABSENT, b"", now) for n in range(CAPACITY))
+    return sum(
+        cache.store_result(b"nobody %d" % n, RESULT_NOT_FOUND, b"", now) for n in range(CAPACITY)
+    )
 
 
 def test_negative_entries_leave_capacity_for_real_users(cache):
-    cache.store_result(b"bob", FOUND, b"his hashes", NOW)
+    cache.store_result(b"bob", RESULT_FOUND, b"his hashes", NOW)
     assert fill_with_unknown_users(cache) == cache.table.capacity // 4
     hashes = b"\n" + bytes(range(256)) + b" "  # may be any bytes
-    assert cache.store_result(b"alice", FOUND, hashes, NOW)
+    assert cache.store_result(b"alice", RESULT_FOUND, hashes, NOW)
     assert cache.get_result(b"alice").body == hashes
-    assert cache.get_result(b"bob").state == FOUND
+    assert cache.get_result(b"bob").state == RESULT_FOUND
     for n in range(CAPACITY):
         cache.invalidate(b"nobody %d" % n)
-    assert cache.store_result(b"nobody", ABSENT, b"", NOW + 1), "there is room again"
+    assert cache.store_result(b"nobody", RESULT_NOT_FOUND, b"", NOW + 1), "there is room again"
 
 
 def test_real_users_do_not_reduce_negative_entry_quota(cache):
     """The count is stored in the table, so it applies to all processes at all times."""
     for n in range(50):
-        cache.store_result(b"user %d" % n, FOUND, b"", NOW)
+        cache.store_result(b"user %d" % n, RESULT_FOUND, b"", NOW)
     assert fill_with_unknown_users(cache, NOW + 1) == cache.table.capacity // 4
-    assert not cache.store_result(b"one more", ABSENT, b"", NOW + 2)
+    assert not cache.store_result(b"one more", RESULT_NOT_FOUND, b"", NOW + 2)
 
 
 def test_deleted_user_loses_cached_password_even_if_quota_is_full(cache):
-    cache.store_result(b"bob", FOUND, b"his hashes", NOW)
+    cache.store_result(b"bob", RESULT_FOUND, b"his hashes", NOW)
     fill_with_unknown_users(cache)
-    assert not cache.store_result(b"bob", ABSENT, b"", NOW)
-    assert cache.get_result(b"bob").state == UNKNOWN
+    assert not cache.store_result(b"bob", RESULT_NOT_FOUND, b"", NOW)
+    assert cache.get_result(b"bob").state == RESULT_UNKNOWN
 
 
 def test_concurrently_written_entry_is_still_replaced(cache):
@@ -75,10 +77,10 @@ def test_concurrently_written_entry_is_still_replaced(cache):
     assert not cache.invalidate(b"bob"), "there is nothing to forget"
     for times, is_done in ((4, True), (5, False)):
         cache.table.times = times
-        assert cache.store_result(b"bob", FOUND, b"his hashes", NOW) == is_done
+        assert cache.store_result(b"bob", RESULT_FOUND, b"his hashes", NOW) == is_done
         cache.table.times = times
         assert cache.invalidate(b"bob") == is_done
-        assert cache.get_result(b"bob").state == (UNKNOWN if is_done else FOUND)
+        assert cache.get_result(b"bob").state == (RESULT_UNKNOWN if is_done else RESULT_FOUND)
 
 
 def test_only_one_process_queries_at_a_time(cache):
@@ -89,17 +91,17 @@ def test_only_one_process_queries_at_a_time(cache):
     fill_with_unknown_users(cache)
     for _ in range(2):  # the pending query cannot be recorded, so each process queries
         assert cache.claim_query(b"eve", cache.get_result(b"eve"), NOW)
-    cache.store_result(b"alice", FOUND, b"her hashes", NOW)
+    cache.store_result(b"alice", RESULT_FOUND, b"her hashes", NOW)
     assert [cache.claim_query(b"alice", cache.get_result(b"alice"), NOW + 450) for _ in "ab"] == [
         True,
         False,
     ]
     alice = cache.get_result(b"alice")
-    assert (alice.state, alice.body, alice.fetched_at) == (FOUND, b"her hashes", NOW)
+    assert (alice.state, alice.body, alice.fetched_at) == (RESULT_FOUND, b"her hashes", NOW)
     assert [cache.needs_refresh(alice, NOW + 450 + later) for later in (2, 3)] == [False, True]
 
 
-@pytest.mark.parametrize("state", [FOUND, ABSENT])
+@pytest.mark.parametrize("state", [RESULT_FOUND, RESULT_NOT_FOUND])
 def test_entry_with_one_second_ttl_is_queried_again_after_expiry(cache, state):
     """No other process has a query pending, so waiting for one would never succeed."""
     brief = UserCache(cache.table, ttl=1, negative_ttl=1, stale_seconds=60)
@@ -111,8 +113,8 @@ def test_entry_with_one_second_ttl_is_queried_again_after_expiry(cache, state):
 
 
 def test_usable_entry_does_not_expire_from_table(cache):
-    cache.store_result(b"bob", FOUND, b"", NOW)
-    cache.store_result(b"eve", ABSENT, b"", NOW)
+    cache.store_result(b"bob", RESULT_FOUND, b"", NOW)
+    cache.store_result(b"eve", RESULT_NOT_FOUND, b"", NOW)
     for since, seconds in ((3, 30), (27, 30), (30, 33)):  # while a query is pending
         assert cache.claim_query(b"eve", cache.get_result(b"eve"), NOW + since)
         assert cache.table.expires_at(b"eve") == NOW + seconds
@@ -125,19 +127,19 @@ def test_corrupt_entry_is_treated_as_missing(cache):
     for payload in (b"", b"\1short", bytes(20), b"\4" * 20):
         stamp = cache.table.read_with_stamp(b"bob")[1]
         cache.table.commit(b"bob", stamp, payload, NOW, 0)
-        assert cache.get_result(b"bob").state == UNKNOWN
+        assert cache.get_result(b"bob").state == RESULT_UNKNOWN
 
 
 @pytest.mark.parametrize(
     ("state", "seconds", "is_fresh", "is_ageing", "is_tolerable"),
     [
-        (FOUND, 449, True, False, True),
-        (FOUND, 450, True, True, True),
-        (FOUND, 600, False, True, True),
-        (FOUND, 86_400, False, True, False),
-        (ABSENT, 29, True, False, False),
-        (ABSENT, 30, False, False, False),
-        (ABSENT, 450, False, False, False),
+        (RESULT_FOUND, 449, True, False, True),
+        (RESULT_FOUND, 450, True, True, True),
+        (RESULT_FOUND, 600, False, True, True),
+        (RESULT_FOUND, 86_400, False, True, False),
+        (RESULT_NOT_FOUND, 29, True, False, False),
+        (RESULT_NOT_FOUND, 30, False, False, False),
+        (RESULT_NOT_FOUND, 450, False, False, False),
     ],
 )
 def test_entry_freshness_by_age(cache, state, seconds, is_fresh, is_ageing, is_tolerable):
@@ -153,18 +155,21 @@ def test_entry_freshness_by_age(cache, state, seconds, is_fresh, is_ageing, is_t
 def test_user_is_still_queried_when_cache_is_full(cache):
     """Every process queries, because the pending query cannot be recorded."""
     for n in range(2 * CAPACITY):
-        cache.store_result(b"user %d" % n, FOUND, b"", NOW)
+        cache.store_result(b"user %d" % n, RESULT_FOUND, b"", NOW)
     for _ in range(2):
         assert cache.claim_query(b"bob", cache.get_result(b"bob"), NOW)
 
 
 def test_busy_lock_causes_extra_query_but_no_error(cache):
     table = cache.table
-    cache.store_result(b"bob", FOUND, b"old", NOW)
+    cache.store_result(b"bob", RESULT_FOUND, b"old", NOW)
     hashed = table.hash_key(b"bob")
     table.lock_stripe(hashed & table.stripe_mask)
     assert cache.claim_query(b"bob", cache.get_result(b"bob"), NOW + 450)
-    assert (cache.store_result(b"bob", FOUND, b"new", NOW + 450), cache.invalidate(b"bob")) == (
+    assert (
+        cache.store_result(b"bob", RESULT_FOUND, b"new", NOW + 450),
+        cache.invalidate(b"bob"),
+    ) == (
         False,
         False,
     )

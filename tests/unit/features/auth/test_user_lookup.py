@@ -9,7 +9,7 @@ import pytest
 from proxy.core.pending import TIMED_OUT, Pending
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.nonce import DigestNonceIssuer
-from proxy.features.auth.result_cache import ABSENT, FOUND
+from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND
 from proxy.features.auth.user_lookup import PendingUserQuery
 from proxy.limits.bounds import MAX_PENDING_LOOKUPS
 from tests.support.features.digest_auth import LIFETIME_MS, AuthWorld, FakeQueryResult, Phone
@@ -91,7 +91,7 @@ def test_expiring_entry_is_refreshed_by_one_worker(workers):
     assert len(workers[0].database.asked) == 3
 
 
-@pytest.mark.parametrize(("state", "status"), [(FOUND, 503), (ABSENT, 401)])
+@pytest.mark.parametrize(("state", "status"), [(RESULT_FOUND, 503), (RESULT_NOT_FOUND, 401)])
 def test_result_that_could_not_be_cached(workers, state, status):
     """A full cache must not cause a 401 that makes a phone discard its password."""
     _, second = workers
@@ -309,7 +309,7 @@ def test_timed_out_query_uses_result_cached_by_another_worker(tmp_path: Path) ->
     world.database.silent = True
     waiting(world, b"one")
     world.auth.user_lookup.cache.store_result(
-        b"sexample.com\0alice", ABSENT, b"", world.worker.wall
+        b"sexample.com\0alice", RESULT_NOT_FOUND, b"", world.worker.wall
     )
     assert [one.message.status for one in world.wait(2.1)] == [401]
 
@@ -320,7 +320,7 @@ def test_result_cached_just_before_waiting_is_returned_immediately(tmp_path: Pat
     users = world.auth.user_lookup
     question = world.auth.subscriber_query(b"alice", b"example.com", b"example.com")
     assert users.get_cached(question) is None
-    users.cache.store_result(question.cache_key, FOUND, b"password", world.worker.wall)
+    users.cache.store_result(question.cache_key, RESULT_FOUND, b"password", world.worker.wall)
     with pytest.raises(StopIteration) as found:
         next(users.wait_for_result(question).__await__())
     assert found.value.value.body == b"password"

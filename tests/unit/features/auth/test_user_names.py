@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from proxy.api.request import Request
-from proxy.features.auth.user_queries import URIS, AliasQuery, SubscriberQuery, UrisQuery
+from proxy.features.auth.user_queries import URIS_QUERY_KIND, AliasQuery, SubscriberQuery, UrisQuery
 from proxy.sip.digest import compute_all_ha1s
 from proxy.sip.digest_algorithms import DIGEST_NAMES, MD5
 from tests.support.features.digest_auth import AuthWorld, Phone, challenges
@@ -254,7 +254,7 @@ def test_alias_resolves_to_user_of_right_domain(tmp_path):
         (given,) = phone.asked(to=to)
         assert phone.send(headers=phone.answering(given), to=to)[-1].status == status
         if status == 403:
-            assert database.asked[-1] == (URIS, [name, domain])
+            assert database.asked[-1] == (URIS_QUERY_KIND, [name, domain])
 
 
 def test_alias_ownership_without_use_domain(tmp_path):

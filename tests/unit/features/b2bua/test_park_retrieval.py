@@ -4,7 +4,7 @@ import pytest
 
 from proxy.dialog.bridge import Bridge
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.profiles import GATEWAY, PARKED
+from proxy.dialog.profiles import GATEWAY, PARKED_PROFILE
 from proxy.features.b2bua.local_leg import free_parking_slot
 from proxy.features.b2bua.offer_answer import is_valid_sdp_answer
 from proxy.features.b2bua.parking import parking_user_uri
@@ -410,6 +410,6 @@ def test_leaving_a_slot_keeps_other_profiles(tmp_path):
     ((key, _),) = office.world.dialog_table.scan(0, 9)[0]
     dialog = office.world.joints.load_dialog(key)
     assert dialog.join_profile(GATEWAY, b"carrier", 0)
-    assert dialog.join_profile(PARKED, b"702@example.com", 1)
+    assert dialog.join_profile(PARKED_PROFILE, b"702@example.com", 1)
     free_parking_slot(dialog)
     assert dialog.profiles() == [(GATEWAY, b"carrier")]

@@ -12,7 +12,7 @@ from proxy.registrar.expire import BindingExpiryCutoffs, standalone_expiry_cutof
 from proxy.registrar.lookup import target_for
 from proxy.sip.message import parse
 from proxy.subscriptions import subscriptions
-from proxy.subscriptions.notifier import PROBES_PER_TICK, USERS_PER_TICK, Notifier
+from proxy.subscriptions.notifier import CALL_PROBES_PER_TICK, USERS_PER_TICK, Notifier
 from proxy.subscriptions.subscriptions import WATCHER_AOR_FIELD
 from tests.support.calls.policies import record_all, with_registrar
 from tests.support.features.blf_calls import answer, ring, subscribe_with_password
@@ -68,7 +68,7 @@ def test_blf_follows_call_from_ringing_to_end(office):
     )
     hang_up(office, "101", "102")
     assert active_blf_states(office) == {}
-    assert not office.notifier.calls._calls, "nothing is kept of what is over"
+    assert not office.notifier.calls._calls_by_party, "nothing is kept of what is over"
 
 
 @pytest.mark.parametrize("contact", ["", "sip:line1@192.0.2.77"])
@@ -219,13 +219,13 @@ def test_notifier_iteration_limits_pings_and_users(office):
     )
     notifier = Notifier(worker.dialogs.subscriptions, office.notifier.calls, *ways)
     call = DialogRecord(b"k", from_uri=b"sip:101@example.com", to_uri=b"sip:102@example.com")
-    for number in range(PROBES_PER_TICK + 1):
+    for number in range(CALL_PROBES_PER_TICK + 1):
         notifier.calls.update_call(b"%d" % number, encode(call))
     for number in range(USERS_PER_TICK):
         notifier.on_subscription_change(b"%d@example.net" % number, 0)
     notifier.on_subscription_change(b"101@example.com", 1)
     notifier.probe_watched_calls()
-    for count, is_looked_at in ((PROBES_PER_TICK, False), (PROBES_PER_TICK + 1, True)):
+    for count, is_looked_at in ((CALL_PROBES_PER_TICK, False), (CALL_PROBES_PER_TICK + 1, True)):
         notifier.tick(1, worker.wall_ms)
         assert (len(asked), bool(notifier._subscription_counts)) == (count, is_looked_at)
 
@@ -273,7 +273,7 @@ def test_refresh_triggers_full_state_notify(office):
 def test_final_notify_is_sent_once(office, by):
     watcher = office.phones["103"]
     if by == "another node":  # that node's subscriptions are kept for a while
-        office.notifier._horizon = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
+        office.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     if by == "watcher":
         assert office.subscribe("103", "102", expires=0).status == 200
         office.turn(1)
@@ -519,7 +519,7 @@ def test_one_recently_notified_watcher_triggers_resend(office):
     office.world.wait(70)
     office.subscribe("103", "102"), office.turn(1.5)
     told = len(office.phones["103"].notified)
-    office.notifier.resend_recent_notifies(office.world.now, everything=False)
+    office.notifier.resend_recent_notifies(office.world.now, include_older=False)
     office.turn()
     assert len(office.phones["103"].notified) == told + 1
 
@@ -573,7 +573,7 @@ def test_at_watcher_limit_refresh_succeeds_and_unsubscribe_frees_slot(office, mo
     monkeypatch.setattr(subscriptions, "MAX_WATCHERS", 2)
     assert office.subscribe("103", "102").status == 200
     # the record is kept
-    office.notifier._horizon = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
+    office.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     assert office.subscribe("103", "102", expires=0).status == 200
     office.turn(1)
     found = []
@@ -617,7 +617,7 @@ def test_notify_lost_in_worker_crash_is_resent(office, later):
     office.turn(later)
     assert active_blf_states(office) == {}
     office.works, office.notifier._send = True, office.tell
-    office.notifier.resend_recent_notifies(office.world.now, everything=False)
+    office.notifier.resend_recent_notifies(office.world.now, include_older=False)
     office.turn(1)
     assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
 
@@ -637,7 +637,7 @@ def test_accounts_at_subscription_limit_are_listed(office, monkeypatch):
         b"%d@example.com" % n for n in (101, 102, 103)
     ]
     subscriptions = office.world.worker.dialogs.subscriptions
-    office.notifier._horizon = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
+    office.notifier._get_expiry_cutoffs = lambda wall: BindingExpiryCutoffs(2, wall, 60, 0)
     office.subscribe("103", "102", expires=0), office.turn(1)
     assert sorted(office.notifier.watchers_at_limit()) == [b"101@example.com", b"102@example.com"]
     for watcher in subscriptions.list_subscriptions(b"103@example.com"):
@@ -668,7 +668,7 @@ def test_node_sends_pending_notifies_after_failover(office):
     ring(office, "101", "102")
     assert active_blf_states(office) == {}
     office.acts = True
-    office.notifier.resend_recent_notifies(office.world.now, everything=True)
+    office.notifier.resend_recent_notifies(office.world.now, include_older=True)
     office.turn(1)
     assert active_blf_states(office) == {"101": "confirmed", "102": "early"}
     office.turn(70)
@@ -696,7 +696,12 @@ def test_no_state_remains_for_unwatched_user(tmp_path, acts):
     assert (len(office.phones["101"].notified), office.world.watchers.count) == (2 * acts, 0)
     notifier = office.notifier
     assert not any(
-        (notifier._watched, notifier._users, notifier._subscription_counts, notifier._due_at)
+        (
+            notifier._watched_users,
+            notifier._aor_by_phone_id,
+            notifier._subscription_counts,
+            notifier._next_check_by_aor,
+        )
     )
 
 

@@ -177,7 +177,7 @@ def test_subscribe_gets_503_while_lock_is_busy(office):
 def test_notifier_iteration_does_limited_work(office, monkeypatch):
     """The notifier must keep its heartbeat and read changes, however many NOTIFYs are due."""
     monkeypatch.setattr(notifier, "USERS_PER_TICK", 1)
-    monkeypatch.setattr(notifier, "PROBES_PER_TICK", 1)
+    monkeypatch.setattr(notifier, "CALL_PROBES_PER_TICK", 1)
     watcher = office.phones["101"]
     for user in ("102", "103"):
         office.subscribe("101", user), ring(office, "101", user, 0), answer(office, "101", user)

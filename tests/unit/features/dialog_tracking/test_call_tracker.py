@@ -16,7 +16,7 @@ from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogState, EndReason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.uac.dialog_requests import END_HEADERS
+from proxy.features.uac.dialog_requests import BYE_HEADERS_VARIABLE
 from proxy.shm.cluster_page import SharedClusterState
 from proxy.sip.message import parse
 from tests.support.calls.bench import records, with_policy
@@ -326,7 +326,7 @@ def test_bye_includes_operator_headers_only_if_well_formed(
     dialog = flow.world.worker.dialogs.get_dialog(key)
 
     def add(record: DialogRecord) -> bool:
-        record.variables[END_HEADERS] = lines
+        record.variables[BYE_HEADERS_VARIABLE] = lines
         return True
 
     assert dialog.edit_record(add)

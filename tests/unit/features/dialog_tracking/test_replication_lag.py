@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from proxy.dialog.decoded import DialogRecord, decode
-from proxy.dialog.layout import AT_DUE, AT_STATE
+from proxy.dialog.layout import AT_NEXT_CHECK, AT_STATE
 from proxy.dialog.record import dialog_gauge_weight
 from proxy.dialog.replica import DialogCodec
 from proxy.dialog.rules import DialogTrackingSettings
@@ -55,7 +55,7 @@ class Nodes:
             ours, stamp = table.read_with_stamp(key)
             body = theirs if ours is None else DialogCodec().merge(ours, theirs)
             assert table.commit(
-                key, stamp, body, get_u32(body, AT_DUE), dialog_gauge_weight(body[AT_STATE])
+                key, stamp, body, get_u32(body, AT_NEXT_CHECK), dialog_gauge_weight(body[AT_STATE])
             )
 
     def let_pass(self, seconds: float) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 from proxy.core.cseq import read_cseq_shift
 from proxy.dialog.decoded import DialogRecord
-from proxy.dialog.observations import Observation, apply_or_keep
+from proxy.dialog.observations import Observation, apply_or_defer_observation
 from proxy.dialog.record import dialog_key
 from proxy.dialog.rules import DialogTrackingSettings
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
@@ -427,7 +427,9 @@ def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node: Nod
     record, did = node.dialog.encoded_record, node.dialog.did
     store.remove_record(node.key, node.dialog.stamp)
     parties = ringing.call_id, ringing.from_tag, ringing.to_tag, True, did
-    apply_or_keep(store, Observation(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0))
+    apply_or_defer_observation(
+        store, Observation(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0)
+    )
     store.commit_record(node.key, 0, record)
     node.cluster.set_peer_state(PEERS_IN_SYNC)
     assert summary(node.advance(2) + node.tick() + node.advance(2)) == []

@@ -7,7 +7,11 @@ from pathlib import Path
 import pytest
 
 from proxy.features.gateways.failover import Gateways
-from proxy.features.gateways.registration import STATES, GatewayRegistration, TrunkRegistration
+from proxy.features.gateways.registration import (
+    REGISTRATION_STATE_NAMES,
+    GatewayRegistration,
+    TrunkRegistration,
+)
 from proxy.gateways.gateway import GatewayEntry
 from proxy.shm.gateway_table import (
     CONSECUTIVE_TIMEOUTS,
@@ -66,7 +70,9 @@ class Carrier:
 
     @property
     def state(self) -> str:
-        return STATES[self.table.read_u32(self.row, REGISTRATION_STATE)].removesuffix("_STATE")
+        return REGISTRATION_STATE_NAMES[
+            self.table.read_u32(self.row, REGISTRATION_STATE)
+        ].removesuffix("_STATE")
 
     @property
     def seconds(self) -> int:

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.features.gateways.failover import Gateways
-from proxy.gateways.choice import LISTED
+from proxy.gateways.choice import ORDER_AS_LISTED
 from proxy.gateways.gateway import Gateway, GatewayEntry, GatewaySet, gateway_profile_value
 from proxy.shm.gateway_table import (
     CALL_LIMIT_OVERRIDE,
@@ -254,9 +254,9 @@ def test_resource_subset_inherits_order_of_its_gateway_set(kit: PolicyKit) -> No
         GatewayEntry("a", "sip:a", resource="conf=7"),
     )
     found = gateways.filter_by_resource(
-        GatewaySet([Gateway(entry, 3, True)], LISTED, first_ignores_priority=True), "conf"
+        GatewaySet([Gateway(entry, 3, True)], ORDER_AS_LISTED, first_ignores_priority=True), "conf"
     )
-    assert (found.order, found.first_ignores_priority) == (LISTED, True)
+    assert (found.order, found.first_ignores_priority) == (ORDER_AS_LISTED, True)
     assert [(each.calls, each.row, each.keeps_uri) for each in found.members] == [(7, 3, True)]
 
 

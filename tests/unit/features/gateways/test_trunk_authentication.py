@@ -13,7 +13,7 @@ from proxy.dialog.local_requests import RequestContent
 from proxy.dialog.states import EndReason
 from proxy.features.b2bua.refer import make_server_initiated_transfer
 from proxy.features.gateways.failover import Gateways
-from proxy.features.uac.dialog_requests import END_HEADERS, InDialogSender
+from proxy.features.uac.dialog_requests import BYE_HEADERS_VARIABLE, InDialogSender
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.gateways.sources import GatewaySources
 from proxy.sip.patching import build_response
@@ -352,7 +352,9 @@ def test_locally_generated_bye_is_resent_with_credentials(kit: PolicyKit) -> Non
     ((key, _),) = tracker.store.table.scan(0, 1000)[0]
     dialog = tracker.get_dialog(key)
     assert dialog is not None
-    dialog.edit_record(lambda record: not record.variables.update({END_HEADERS: b"X: 1\r\n"}))
+    dialog.edit_record(
+        lambda record: not record.variables.update({BYE_HEADERS_VARIABLE: b"X: 1\r\n"})
+    )
     # the dialog identifies the gateway
     sources = worker.features[Gateways].sources = GatewaySources()
     sources.set_addresses(

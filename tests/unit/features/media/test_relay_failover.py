@@ -257,7 +257,7 @@ def test_per_branch_offer_is_regenerated_on_retry(tmp_path):
         if request.method == "REGISTER":
             request.save()
             return
-        assert anchor_request_media(request, callee="srtp")
+        assert anchor_request_media(request, callee_profile="srtp")
         for _ in range(2):
             await request.relay(request.lookup())
 

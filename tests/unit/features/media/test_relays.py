@@ -207,7 +207,7 @@ def test_which_requests_can_anchor_media(tmp_path, method, within, engines, foun
             request.save()
             return
         if request.in_dialog == within:
-            said.append(anchor_request_media(request, engines=engines))
+            said.append(anchor_request_media(request, relay_set=engines))
         if request.in_dialog:
             request.relay()
         else:

@@ -6,7 +6,12 @@ import string
 
 import pytest
 
-from proxy.features.policy_tools.dialplan import COLUMNS, MAX_REPORTED_ROWS, ROWS_PER_STEP, Dialplan
+from proxy.features.policy_tools.dialplan import (
+    COLUMNS,
+    MAX_REPORTED_BAD_ROWS,
+    ROWS_PER_LOAD_BATCH,
+    Dialplan,
+)
 from proxy.limits.bounds import DIALPLAN_NUMBER_BYTES
 from workers.testing.policy_kit import PolicyKit
 
@@ -126,7 +131,7 @@ def test_rule_with_non_utf8_attrs_is_accepted():
 
 def test_old_rules_stay_in_effect_during_incremental_load():
     rules = dialplan({"match_exp": "1"})
-    steps = rules.replace_rules_in_steps([[None] * len(COLUMNS)] * (2 * ROWS_PER_STEP + 1))
+    steps = rules.replace_rules_in_steps([[None] * len(COLUMNS)] * (2 * ROWS_PER_LOAD_BATCH + 1))
     assert [rules.translate("1", 1) for _ in steps] == [(b"1", b"")] * 2
     assert rules.translate("1", 1) is None
 
@@ -134,8 +139,8 @@ def test_old_rules_stay_in_effect_during_incremental_load():
 def test_number_of_reported_bad_rows_is_limited():
     found = Dialplan()
     assert (found.bad_rows, found.errors, found.translate("1", 1)) == (0, [], None)
-    found = dialplan(*[{"match_exp": "("}] * (MAX_REPORTED_ROWS + 1))
-    assert (found.bad_rows, len(found.errors)) == (MAX_REPORTED_ROWS + 1, MAX_REPORTED_ROWS)
+    found = dialplan(*[{"match_exp": "("}] * (MAX_REPORTED_BAD_ROWS + 1))
+    assert (found.bad_rows, len(found.errors)) == (MAX_REPORTED_BAD_ROWS + 1, MAX_REPORTED_BAD_ROWS)
 
 
 def test_translate_in_policy(tmp_path):

@@ -30,16 +30,16 @@ OTHER = Signer(b"another secret of such a length")
 
 def test_token_decrypts_only_with_same_secret_and_context():
     texts = [b"SIP/2.0/UDP 10.0.0.1:5060;branch=z9hG4bK-1;rport=5060", b"", b"<sip:10.0.0.9;lr>"]
-    text = encrypt_token(SIGNER, b"branch", texts, packs=True)
+    text = encrypt_token(SIGNER, b"branch", texts, compressed=True)
     assert b"10.0.0" not in text
     assert text.replace(b"-", b"").replace(b"_", b"").isalnum()
-    assert decrypt_token(SIGNER, b"branch", text, packs=True) == texts
-    assert decrypt_token(SIGNER, b"other", text, packs=True) == []
-    assert decrypt_token(OTHER, b"branch", text, packs=True) == []
+    assert decrypt_token(SIGNER, b"branch", text, compressed=True) == texts
+    assert decrypt_token(SIGNER, b"other", text, compressed=True) == []
+    assert decrypt_token(OTHER, b"branch", text, compressed=True) == []
     for at in range(len(text)):
         changed = text[:at] + (b"A" if text[at : at + 1] != b"A" else b"B") + text[at + 1 :]
         # the last character has unused bits
-        assert decrypt_token(SIGNER, b"branch", changed, packs=True) in ([], texts)
+        assert decrypt_token(SIGNER, b"branch", changed, compressed=True) in ([], texts)
 
 
 @pytest.mark.parametrize(

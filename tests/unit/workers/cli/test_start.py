@@ -33,7 +33,7 @@ from workers.supervisor.slots import ProcessExit
 from workers.supervisor.system import RealSystemCalls
 from workers.supervisor.upgrade_environment import DRY_RUN_ENV_VAR, HANDOVER_ENV_VAR
 from workers.system import priority
-from workers.system.pure_python import PURE
+from workers.system.pure_python import PURE_PYTHON_ENV_VAR
 from workers.system.version import VERSION
 
 ANSWERS = "async def on_request(request): request.reply(404)\n"
@@ -147,7 +147,9 @@ def test_rollback_uses_previous_config_regardless_of_file(before):
 def test_plain_sources_require_opt_in(by, monkeypatch):
     monkeypatch.setattr(start, "is_compiled", lambda: by == "being compiled")
     monkeypatch.setattr(start, "serve", lambda config, specs: 0)
-    monkeypatch.setattr(os, "environ", {PURE: "1"} if by == "the environment" else {})
+    monkeypatch.setattr(
+        os, "environ", {PURE_PYTHON_ENV_VAR: "1"} if by == "the environment" else {}
+    )
     config = Config.model_validate({"workers": {"pure": by == "the file"}})
     if by == "nobody":
         with pytest.raises(SipherdError, match="compiled modules are missing"):

@@ -65,9 +65,9 @@ from workers.control.commands.command import CommandError
 from workers.runtime.anycast_messages import ANYCAST_COPY, ANYCAST_DATAGRAM
 from workers.runtime.dialogs import create_dialog_tracker
 from workers.runtime.internal_messages import InternalMessage
-from workers.settings.contents import CONTENTS, COUNTER_CAPABILITIES
+from workers.settings.contents import COUNTER_CAPABILITIES, REPLICATED_DATA_KINDS
 from workers.settings.storage import DialogSettings
-from workers.tables.cluster import STATUS_BYTES
+from workers.tables.cluster import CLUSTER_STATUS_BYTES
 
 __all__ = ["config"]  # fixtures, which pytest finds by name
 
@@ -212,7 +212,7 @@ def test_rejected_connections_are_logged_once_a_minute(clusterer, lines):
 
 
 def test_oversized_status_is_logged_and_previous_status_kept(clusterer, child, lines):
-    for answers in ({"1": ""}, {"2": "x" * STATUS_BYTES}):
+    for answers in ({"1": ""}, {"2": "x" * CLUSTER_STATUS_BYTES}):
         ClusterStatusReporter(clusterer.topology, answers).tick(0, WALL + 5)
         page = orjson.loads(child.tables.cluster_status.read())
         assert (page["at"], page["epoch"], page["answers"]) == (WALL + 5, WALL, {"1": ""})
@@ -544,7 +544,7 @@ def test_gateway_limits_follow_last_reload(child):
     apart = GatewayEntry("lb", "sip:192.0.2.9", resource=both)
     for members in ([north, apart], [north]):
         groups = {"carriers": SimpleNamespace(members=members)}
-        places._source = SimpleNamespace(reload_if_changed=lambda sets: True, groups=groups)
+        places._definitions = SimpleNamespace(reload_if_changed=lambda sets: True, groups=groups)
         found.append(
             {name: each.max_calls for name, each in places.gateway_usage(frozenset()).items()}
         )
@@ -755,7 +755,7 @@ def test_status_of_slow_clusterer_is_used_but_not_of_hung_one(clusterer, child):
 
 def test_cluster_shares_only_configured_tables(child):
     child.tables = replace(child.tables, subscriptions=child.tables.location)
-    tables = {each.name: each.table_id for each in CONTENTS if each.table_id}
+    tables = {each.name: each.table_id for each in REPLICATED_DATA_KINDS if each.table_id}
     found = {name: [*open_replicated_table_store(child, [name]).codecs] for name in tables}
     nothing = {"dialogs": [], "tables": []}  # dialog tracking is off and there are no policy tables
     assert found == {name: [table] for name, table in tables.items()} | nothing

@@ -527,7 +527,7 @@ def test_sleeps_until_earliest_cluster_tick(paced, wanted, pipes, wait):
         2, 1, 1, [(PIPE, b"%d" % n, 1) for n in range(pipes)], 1_000
     )
     assert paced.turn(paced.process.wake_fd) == ([1_000], wait)
-    assert paced.process.ring.is_reader_sleeping(READER_CLUSTER) == (wait > 1), (
+    assert paced.process.change_ring.is_reader_sleeping(READER_CLUSTER) == (wait > 1), (
         "or workers need not wake it"
     )
 
@@ -553,7 +553,7 @@ def test_under_load_ticks_once_per_millisecond_unless_urgent(paced, by_frames):
 
 def test_unread_change_waits_only_for_next_tick(paced):
     process, waits = paced.process, []
-    process.ring.append_change(LOCATION, b"somebody")
+    process.change_ring.append_change(LOCATION, b"somebody")
     for process.pacing.next_tick_at in (990, 1_001):
         process.next_tick_at = 9_000
         waits.append((process.prepare_poll_timeout_ms(), process.next_tick_at))
@@ -606,7 +606,7 @@ def test_yields_cpu_after_heavy_work(paced, world, what, used_ns, is_waited_for,
     process = paced.process
     process.next_tick_at, module.time.thread_time_ns = wanted, lambda: used_ns
     for cluster, waits in zip(paced.clusters, (False, is_waited_for), strict=True):
-        cluster.wire.counters[what] = module.BUSY_RECORDS // 2
+        cluster.wire.counters[what] = module.BUSY_THRESHOLD_RECORDS // 2
         cluster.anti_entropy = SimpleNamespace(is_transferring_snapshot=waits)
     world.poll = lambda ms, is_nap=False: paced.did.append(f"{'nap' if is_nap else 'wait'} {ms}")
     process._sleep()

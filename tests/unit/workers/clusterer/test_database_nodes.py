@@ -19,7 +19,7 @@ from proxy.storage.queries import (
 from tests.support.cluster.node_rows import row
 from workers.clusterer.database_nodes import POLL_INTERVAL_MS, QUERY_TIMEOUT_MS, NodeListLoader
 from workers.clusterer.nodes import (
-    NOT_STORED,
+    NO_DATABASE_ID,
     ClusterNode,
     node_failure_timeout_ms,
     parse_node_rows,
@@ -210,7 +210,7 @@ def test_every_column_of_node_row_is_used():
     config: Any = SimpleNamespace(cluster=SimpleNamespace(silence_ms=1_000))
     waits = [
         node_failure_timeout_ms(config, each)
-        for each in (node, other, node._replace(db_id=NOT_STORED))
+        for each in (node, other, node._replace(db_id=NO_DATABASE_ID))
     ]
     assert waits == [2_000, 1_000, 1_000]
 

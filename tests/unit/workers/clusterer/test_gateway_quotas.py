@@ -175,7 +175,7 @@ def test_gateway_whose_limit_was_removed_gets_unlimited_quota(node):
 def test_load_balancer_resources_have_separate_quotas(node):
     entry = GatewayEntry("lb", "sip:192.0.2.9", resource="pstn=4;transcoding=2")
     groups = {"lb": SimpleNamespace(members=[entry])}
-    node.places._source = SimpleNamespace(reload_if_changed=lambda sets: True, groups=groups)
+    node.places._definitions = SimpleNamespace(reload_if_changed=lambda sets: True, groups=groups)
     trunks = node.places.gateway_usage(NOBODY_GONE)
     assert trunks is not None
     assert {name: each.max_calls for name, each in trunks.items()} == entry.resource_limits
@@ -376,7 +376,7 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
     sites = [Site(child, *each) for each in ((11, "berlin"), (12, "berlin"), (3, "munich"))]
     found = []
     sites[1].tick()
-    assert sites[1].keeper._acts, "while the clusterer has said nothing"
+    assert sites[1].keeper._is_pinging_node, "while the clusterer has said nothing"
     sites[1] = Site(child, 12, "berlin")
     for up in ((11, 12, 3), (11, 12, 3), (12, 3)):
         peers = [{"node_id": node, "next_hop": node * (node in up)} for node in (3, 12, 11)]
@@ -385,17 +385,17 @@ def test_first_live_node_of_site_or_tag_holder_sends_pings(child):
         for each in sites:
             each.seconds += 60
             each.tick()
-        found.append([each.keeper._acts for each in sites])
+        found.append([each.keeper._is_pinging_node for each in sites])
         if len(found) == 2:
-            assert [each.keeper._serial > 0 for each in sites][1:] == [False, True], "who asks"
+            assert [each.keeper._ping_serial > 0 for each in sites][1:] == [False, True], "who asks"
     assert found[1:] == [[True, False, True], [True, True, True]]
     first = sites[0]
     first.child.config = with_setting(first.child.config, "dialog", "sharing_tag", "vip")
     first.tick()
-    assert not first.keeper._acts
+    assert not first.keeper._is_pinging_node
     page.set_sharing_tag_state(b"vip", 1, active=True)
     first.tick()
-    assert first.keeper._acts
+    assert first.keeper._is_pinging_node
 
 
 def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkeypatch):
@@ -409,9 +409,9 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
     berlin.table.write_u32(row, CONSECUTIVE_TIMEOUTS, health.FAILURES_FOR_FAST_PING)
     berlin.tick()
     assert len(asked) == 1
-    (group,) = berlin.keeper._source.groups.values()
+    (group,) = berlin.keeper._definitions.groups.values()
     for enabled, questions in ((False, 1), (True, 2)):
-        set_enabled_override(group.members[0], enabled, berlin.keeper._known, WALL)
+        set_enabled_override(group.members[0], enabled, berlin.keeper._state_store, WALL)
         berlin.tick()
         assert len(asked) == questions
 
@@ -461,15 +461,15 @@ def test_pings_per_tick_are_limited(berlin, monkeypatch):
     monkeypatch.setattr(berlin.keeper, "_send_ping", lambda *_: asked.append(berlin.seconds))
     monkeypatch.setattr(module, "MAX_PINGS_PER_TICK", 3)
     berlin.tick()
-    ((name, group),) = berlin.keeper._source.groups.items()
-    berlin.keeper._source.groups = {name: replace(group, members=[*group.members] * 5)}
-    monkeypatch.setattr(berlin.keeper._source, "reload_if_changed", lambda _sets: None)
+    ((name, group),) = berlin.keeper._definitions.groups.items()
+    berlin.keeper._definitions.groups = {name: replace(group, members=[*group.members] * 5)}
+    monkeypatch.setattr(berlin.keeper._definitions, "reload_if_changed", lambda _sets: None)
     berlin.find(down=True)
     asked.clear()
     berlin.seconds += 60
     berlin.tick()
     assert len(asked) == 3
-    berlin.keeper._source.groups = {name: replace(group, probe_interval_s=0)}
+    berlin.keeper._definitions.groups = {name: replace(group, probe_interval_s=0)}
     berlin.seconds += 60
     berlin.tick()
     assert len(asked) == 3
@@ -502,14 +502,14 @@ def test_no_pings_until_streams_process_is_ready(berlin):
     for flow.state in (0, OPEN, 0):
         berlin.seconds += 60
         berlin.tick()
-        asked.append((berlin.keeper._serial, berlin.table.read_u32(row, REGISTER_CSEQ) > 0))
+        asked.append((berlin.keeper._ping_serial, berlin.table.read_u32(row, REGISTER_CSEQ) > 0))
     assert asked == [(0, False), (1, True), (2, True)]
     assert berlin.table.read_u64(row, REGISTERED_AT) == WALL // 1_000 + 124
     berlin.child.tables.cluster = SharedClusterState.create(None, 1, ["vip"])
     berlin.child.config = with_setting(berlin.child.config, "dialog", "sharing_tag", "vip")
     berlin.seconds += 600
     berlin.tick()
-    found = berlin.keeper._serial, berlin.table.read_u32(row, REGISTRATION_STATE)
+    found = berlin.keeper._ping_serial, berlin.table.read_u32(row, REGISTRATION_STATE)
     assert found == (2, NOT_REGISTERED), "nor by a node that stands by"
 
 
@@ -687,7 +687,7 @@ def test_gateway_is_pinged_when_no_traffic_shows_its_state(
         node.gateways.write_u32(node.row, DOWN, down)
         found = []
         for second in range(130):
-            if keeper._is_due(north, interval, began + second):
+            if keeper._is_ping_due(north, interval, began + second):
                 keeper._send_ping(north, began + second)
                 found.append(second)
         return found

@@ -8,7 +8,7 @@ import pytest
 
 from workers.clusterer.handover import (
     HANDOVER_DELAY_MS,
-    RETRY_MS,
+    HANDOVER_RETRY_MS,
     TAKEOVER_WAIT_MS,
     HandoverDecision,
 )
@@ -39,12 +39,15 @@ def test_node_serves_again_at_once_when_its_peer_fails(peers):
 def test_handover_that_no_peer_accepts_is_withdrawn_and_retried_later():
     decision = HandoverDecision()
     gave_up_at = HANDOVER_DELAY_MS + TAKEOVER_WAIT_MS
-    times = range(0, gave_up_at + RETRY_MS + 1, 1_000)
+    times = range(0, gave_up_at + HANDOVER_RETRY_MS + 1, 1_000)
     giving_way = [now for now in times if decision.update(TOTAL, {2: NONE}, False, now)]
-    assert giving_way == [*range(HANDOVER_DELAY_MS, gave_up_at, 1_000), gave_up_at + RETRY_MS]
+    assert giving_way == [
+        *range(HANDOVER_DELAY_MS, gave_up_at, 1_000),
+        gave_up_at + HANDOVER_RETRY_MS,
+    ]
 
 
 def test_without_a_virtual_ip_the_handover_lasts():
     decision = HandoverDecision()
     decision.update(TOTAL, {2: PARTIAL, 3: NONE}, None, 0)
-    assert decision.update(TOTAL, {2: PARTIAL, 3: NONE}, None, RETRY_MS // 2) == 3
+    assert decision.update(TOTAL, {2: PARTIAL, 3: NONE}, None, HANDOVER_RETRY_MS // 2) == 3

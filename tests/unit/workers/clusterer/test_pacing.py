@@ -12,12 +12,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from workers.clusterer.process import (
-    BUSY_RECORDS,
+    BUSY_THRESHOLD_RECORDS,
     MAX_BATCH_SLEEP_MS,
     MIN_BATCH_SLEEP_MS,
+    MIN_TICK_INTERVAL_MS,
     SLEEP_TO_CPU_RATIO,
     TICK_BURST_MS,
-    TICK_MS,
     YIELD_AFTER_NS,
     ClustererProcess,
     TickPacer,
@@ -36,9 +36,9 @@ def looks(pacing: TickPacer, asked: list[int]) -> list[int]:
 
 def test_idle_period_allows_burst_then_one_poll_per_millisecond():
     found = looks(TickPacer(), [1_000] * 10)
-    saved = TICK_BURST_MS // TICK_MS + 1
+    saved = TICK_BURST_MS // MIN_TICK_INTERVAL_MS + 1
     assert found[:saved] == [1_000] * saved
-    assert found[saved:] == [1_000 + TICK_MS * n for n in range(1, 11 - saved)]
+    assert found[saved:] == [1_000 + MIN_TICK_INTERVAL_MS * n for n in range(1, 11 - saved)]
 
 
 @given(st.lists(st.integers(1, 60), min_size=1, max_size=80).map(sorted))
@@ -46,14 +46,14 @@ def test_polls_never_exceed_burst_plus_one_per_millisecond(asked):
     found = looks(TickPacer(), asked)
     for begin, first in enumerate(found):
         for count, last in enumerate(found[begin:], 1):
-            assert count <= (last - first + TICK_BURST_MS) // TICK_MS + 1
+            assert count <= (last - first + TICK_BURST_MS) // MIN_TICK_INTERVAL_MS + 1
 
 
 def test_early_polls_do_not_postpone_next_poll_further():
     pacing = TickPacer()
     for _ in range(1_000):
         pacing.on_tick(5_000)
-    assert pacing.next_tick_at == 5_000 + TICK_MS
+    assert pacing.next_tick_at == 5_000 + MIN_TICK_INTERVAL_MS
 
 
 @pytest.mark.parametrize("why", ["", "database", "bus", "history", "cluster", "log", "records"])
@@ -85,15 +85,22 @@ def test_frames_are_read_until_none_remain_or_heartbeats_are_due(waiting, taken,
 
 def test_clusterer_naps_after_busy_iteration():
     pacing = TickPacer()
-    assert pacing.batch_sleep_ms(BUSY_RECORDS - 1, BUSY_RECORDS - 1, 1_000_000) == 0
     assert (
-        pacing.batch_sleep_ms(2 * BUSY_RECORDS - 1, BUSY_RECORDS, 3_000_000)
+        pacing.batch_sleep_ms(BUSY_THRESHOLD_RECORDS - 1, BUSY_THRESHOLD_RECORDS - 1, 1_000_000)
+        == 0
+    )
+    assert (
+        pacing.batch_sleep_ms(2 * BUSY_THRESHOLD_RECORDS - 1, BUSY_THRESHOLD_RECORDS, 3_000_000)
         == 2 * SLEEP_TO_CPU_RATIO
     )
     assert (
-        pacing.batch_sleep_ms(2 * BUSY_RECORDS, 2 * BUSY_RECORDS, 4_000_000) == MIN_BATCH_SLEEP_MS
+        pacing.batch_sleep_ms(2 * BUSY_THRESHOLD_RECORDS, 2 * BUSY_THRESHOLD_RECORDS, 4_000_000)
+        == MIN_BATCH_SLEEP_MS
     )
-    assert pacing.batch_sleep_ms(2 * BUSY_RECORDS, 2 * BUSY_RECORDS, 4_000_000) == 0
+    assert (
+        pacing.batch_sleep_ms(2 * BUSY_THRESHOLD_RECORDS, 2 * BUSY_THRESHOLD_RECORDS, 4_000_000)
+        == 0
+    )
 
 
 def test_long_iteration_is_detected_for_yielding_cpu():
@@ -101,11 +108,11 @@ def test_long_iteration_is_detected_for_yielding_cpu():
     found = []
     for used_ns in (YIELD_AFTER_NS - 1, 2 * YIELD_AFTER_NS - 1, 2 * YIELD_AFTER_NS):
         pacing.batch_sleep_ms(0, 0, used_ns)
-        found.append(pacing.was_long)
+        found.append(pacing.last_iteration_was_long)
     assert found == [False, True, False]
 
 
 def test_nap_duration_is_limited():
     pacing = TickPacer()
-    assert pacing.batch_sleep_ms(BUSY_RECORDS, 0, 90_000_000) == MAX_BATCH_SLEEP_MS
-    assert pacing.batch_sleep_ms(2 * BUSY_RECORDS, 0, 90_001_000) == MIN_BATCH_SLEEP_MS
+    assert pacing.batch_sleep_ms(BUSY_THRESHOLD_RECORDS, 0, 90_000_000) == MAX_BATCH_SLEEP_MS
+    assert pacing.batch_sleep_ms(2 * BUSY_THRESHOLD_RECORDS, 0, 90_001_000) == MIN_BATCH_SLEEP_MS

@@ -77,12 +77,12 @@ def test_unread_local_change_is_replicated_after_merge(pair, removed):
         pair.register(1, b"alice", C)
     pair.register(1, b"carol", C)
     assert pair.release(), "it is here before our own notes are read"
-    stable = pair.nodes[1].cluster.replication.stable_ms
+    stable = pair.nodes[1].cluster.replication.replicated_until_ms
     pair.run(50)
     expected = [URI_B] if removed else [URI_A, URI_B, C[1:-1]]
     here = {ALICE: expected, b"carol@example.com": [C[1:-1]]}
     assert pair.users(1) == pair.users(2) == here
-    assert pair.nodes[1].cluster.replication.stable_ms > stable
+    assert pair.nodes[1].cluster.replication.replicated_until_ms > stable
     agree(pair)
 
 

@@ -18,7 +18,7 @@ import pytest
 from proxy.constants import TCP
 from proxy.errors import SipherdError
 from proxy.limits.source import parse_source_key
-from proxy.shm.flows import NO_PROCESS
+from proxy.shm.flows import PROCESS_STOPPED
 from proxy.shm.sources import FloodSourceTable
 from tests.support.streams.loop_harness import harness
 from tests.support.workers.changed_settings import with_setting
@@ -551,7 +551,7 @@ def test_exiting_streams_process_invalidates_its_flows(child):
         process.child, process.loop, process.flows = child, server.loop, server.flows
         process.dispatcher = WorkerDispatcher(child)
         child.parent_fd, child.stop_fd = os.eventfd(0), os.eventfd(1)
-        assert (process.serve(), server.flows.state) == (0, NO_PROCESS)
+        assert (process.serve(), server.flows.state) == (0, PROCESS_STOPPED)
         assert process.dispatcher.version == child.tables.places.version, "it knows who keeps calls"
         for fd in (child.parent_fd, child.stop_fd):
             os.close(fd)

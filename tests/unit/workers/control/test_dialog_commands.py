@@ -20,7 +20,12 @@ from proxy.shm.named_values import encode_pairs
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite
 from workers.control.commands import CommandRegistry, dialog_base
-from workers.control.commands.b2b import BRIDGED, BRIDGING, SERVER, parse_entity
+from workers.control.commands.b2b import (
+    LEG_TYPE_SERVER,
+    SESSION_STATE_BRIDGED,
+    SESSION_STATE_BRIDGING,
+    parse_entity,
+)
 from workers.control.commands.command import CommandError
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import DialogStateLogger, create_dialog_tracker
@@ -150,7 +155,10 @@ def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
     (shown,) = desk.ask("b2b_list")["Tuples"]
     anna, ben = "call-anna;tag-anna;bob", "call-ben;tag-ben;bob"
     sides = [(each["key"], each["peer"], each["type"]) for each in shown["BRIDGE_ENTITIES"]]
-    assert (shown["state"], sides) == (BRIDGED, [(anna, ben, SERVER), (ben, anna, SERVER)])
+    assert (shown["state"], sides) == (
+        SESSION_STATE_BRIDGED,
+        [(anna, ben, LEG_TYPE_SERVER), (ben, anna, LEG_TYPE_SERVER)],
+    )
     call = {"dialog_id": f"call-{named}", "new_uri": "sip:dora@example.com"}
     assert desk.ask("b2b_bridge", **call, flag=flag) == "OK"
     if flag is None and ";" in named:  # the ID names a specific leg
@@ -158,7 +166,7 @@ def test_older_of_two_bridged_calls_is_first_entity(desk, named, flag, leaves):
     (moved,) = (each for each in map(desk.record, (b"anna", b"ben")) if each.transfer_state)
     assert moved.call_id == b"call-" + leaves
     assert abs(moved.next_check_at - time.time()) < 60
-    assert desk.ask("b2b_list")["Tuples"][0]["state"] == BRIDGING
+    assert desk.ask("b2b_list")["Tuples"][0]["state"] == SESSION_STATE_BRIDGING
     for again in (0, 1):
         assert desk.refused("b2b_bridge", **call, flag=again)[0] == 409, "one at a time"
 

@@ -56,7 +56,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.log_levels import FIRST_WORKER_ROW as ROW_OF_THE_FIRST
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import Log
-from workers.runtime.reload_outcome import RELOADS, ReloadOutcome
+from workers.runtime.reload_outcome import RELOAD_STATE_FILE, ReloadOutcome
 from workers.runtime.revision import ConfigRevisionBoard
 from workers.settings.gateways import GatewaySetSettings
 from workers.settings.sections import Config
@@ -328,7 +328,7 @@ def test_stop_also_stops_server_that_replaces_exited_one(waiter, monkeypatch):
 
 
 def test_server_with_incomplete_files_counts_as_starting(waiter):
-    for name in ("storage.state", RELOADS):
+    for name in ("storage.state", RELOAD_STATE_FILE):
         (waiter.folder / name).unlink()
         (waiter.folder / name).touch()
     assert health.check_health(waiter.folder).reason == "not serving: the server is starting"
@@ -624,11 +624,11 @@ def test_impairment_reaches_health_endpoints_and_metrics(
 
 def test_message_counters_and_latency_histograms(whole):
     row = whole.tables.slots.counters(3)
-    row.add(measures.RECEIVED_METHOD + measures.METHODS.index("BYE"), 4)
-    row.add(measures.SENT_METHOD + measures.METHODS.index("INVITE"), 2)
-    row.add(measures.SENT_CODE + 503 - measures.FIRST_CODE, 6)
-    row.add(measures.RECEIVED_CODE + 486 - measures.FIRST_CODE, 7)
-    row.add(measures.RECEIVED_CODE + 699 - measures.FIRST_CODE, 1)
+    row.add(measures.RECEIVED_BY_METHOD_COLUMN + measures.METHODS.index("BYE"), 4)
+    row.add(measures.SENT_BY_METHOD_COLUMN + measures.METHODS.index("INVITE"), 2)
+    row.add(measures.SENT_BY_STATUS_COLUMN + 503 - measures.FIRST_STATUS_CODE, 6)
+    row.add(measures.RECEIVED_BY_STATUS_COLUMN + 486 - measures.FIRST_STATUS_CODE, 7)
+    row.add(measures.RECEIVED_BY_STATUS_COLUMN + 699 - measures.FIRST_STATUS_CODE, 1)
     row.add(measures.QUEUE_TIME_COLUMN + 1, 3)
     row.add(measures.QUEUE_TIME_COLUMN + measures.BUCKET_COUNT - 1, 2)
     row.add(measures.QUEUE_TIME_COLUMN + measures.BUCKET_COUNT, 5_250_000)
@@ -820,7 +820,7 @@ def test_internal_error_returns_500_and_is_logged(whole, lines):
 
 def test_password_guessing_throttles_only_requests_with_credentials(child):
     endpoint = MetricsEndpoint(child, ADDRESS, ForkRunner(child))
-    endpoint._auth_delays[parse_source_key("192.0.2.1")] = MAX_AUTH_DELAYS
+    endpoint._auth_delays_by_source[parse_source_key("192.0.2.1")] = MAX_AUTH_DELAYS
     login, found = b"Authorization: Basic eDp5\r\n", []
     for source, header in (("192.0.2.1", b""), ("192.0.2.1", login), ("192.0.2.2", login)):
         request = b"GET /metrics HTTP/1.1\r\n" + header + b"\r\n"
@@ -828,6 +828,6 @@ def test_password_guessing_throttles_only_requests_with_credentials(child):
     assert [each.split()[1] for each in found] == [b"200", b"429", b"200"]
     assert b"\r\nRetry-After: 1\r\n" in found[1]
     endpoint._end_auth_delay(parse_source_key("192.0.2.1"))
-    assert [*endpoint._auth_delays.values()] == [MAX_AUTH_DELAYS - 1], (
+    assert [*endpoint._auth_delays_by_source.values()] == [MAX_AUTH_DELAYS - 1], (
         "each guess has its own second"
     )

@@ -44,7 +44,7 @@ def asked(
     lines = [f"{first} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
     head = "\r\n".join([*lines, f"Content-Length: {len(body)}", "\r\n"])
     status, _, rest = said_to(endpoint, head.encode() + body).partition(b"\r\n")  # type: ignore[arg-type]
-    assert not endpoint._auth_delays, "whoever has waited may try again"
+    assert not endpoint._auth_delays_by_source, "whoever has waited may try again"
     return int(status.split()[1]), rest.partition(b"\r\n\r\n")[2]
 
 

@@ -37,18 +37,18 @@ from proxy.dialog.record import dialog_gauge_weight, dialog_key
 from proxy.dialog.rejection_sources import PASSWORD
 from proxy.dialog.states import DialogState
 from proxy.features.auth import subscriber
-from proxy.features.auth.result_cache import ABSENT, FOUND, UserCache
+from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND, UserCache
 from proxy.features.gateways.registration import REGISTERED
 from proxy.gateways import health
 from proxy.limits import counters
 from proxy.limits.algorithms import SBT, TAILDROP
 from proxy.registrar.binding import Binding
 from proxy.registrar.commit import commit_bindings
-from proxy.registrar.layout import BEHIND_NAT, FLAG_SHIFT, PUSH_TOKEN, REGISTERED_SINCE
+from proxy.registrar.layout import BEHIND_NAT, OPERATOR_FLAG_SHIFT, PUSH_TOKEN, REGISTERED_SINCE
 from proxy.registrar.tombstones import make_binding_tombstone
 from proxy.script_tables import record as script_record
 from proxy.shm import gateway_table, pipe_view, table_ids
-from proxy.shm.changes import MAX_READERS, READ
+from proxy.shm.changes import ENTRY_RECORD_CHANGED, MAX_READERS
 from proxy.shm.figures import PolicyCounters
 from proxy.shm.flows import FlowTable, FlowTables
 from proxy.shm.history import EventKind, HistoryEvent
@@ -268,7 +268,7 @@ def make_gateways(child: ChildProcessContext) -> None:
         "RESPONSE_TIMEOUTS": 5,
         "OVER_CALL_LIMIT": 6,
     }
-    for column, number in (counts | {"OVER_CPS_LIMIT": 7, "OTHER_CODES": 8}).items():
+    for column, number in (counts | {"OVER_CPS_LIMIT": 7, "OTHER_STATUS_FAILURES": 8}).items():
         table.increment_counter(north, getattr(gateway_table, column), number)
     for code in (503, 486, 404):
         table.count_failure(north, code)
@@ -298,7 +298,11 @@ def make_users(child: ChildProcessContext) -> None:
     phone = Binding(b"sip:carol@10.0.0.1;ob", b"1@10.0.0.1", 7)
     phone.received, phone.path, phone.q = b"192.0.2.3:1024", b"<sip:edge.example.com;lr>", 500
     phone.socket, phone.instance = b"192.0.2.10:5061;transport=tls", b"<urn:uuid:1>"
-    phone.flags, phone.user_agent, phone.expires = BEHIND_NAT | 5 << FLAG_SHIFT, b"Snom", NOW + 60
+    phone.flags, phone.user_agent, phone.expires = (
+        BEHIND_NAT | 5 << OPERATOR_FLAG_SHIFT,
+        b"Snom",
+        NOW + 60,
+    )
     phone.extensions = {REGISTERED_SINCE: b"%d" % (NOW - 7_200)}
     lost, asleep = Binding(b"sip:carol@10.0.0.2"), Binding(b"sip:dave@192.0.2.4")
     lost.expires, asleep.expires, lost.is_unresponsive, asleep.is_unresponsive = (
@@ -315,12 +319,12 @@ def make_users(child: ChildProcessContext) -> None:
     tables = child.tables.access_tables
     answers = UserCache(tables.answers, ttl=100, negative_ttl=10, stale_seconds=1_000)
     record = subscriber.pack_ha1s((None, *compute_all_ha1s(b"alice", b"example.com", b"x")[1:]))
-    answers.store_result(b"sexample.com\0alice", FOUND, record, NOW - 5)
-    answers.store_result(b"aexample.com\0sales", FOUND, b"alice\0example.com", NOW)
+    answers.store_result(b"sexample.com\0alice", RESULT_FOUND, record, NOW - 5)
+    answers.store_result(b"aexample.com\0sales", RESULT_FOUND, b"alice\0example.com", NOW)
     for key in (b"sexample.com\0nobody", b"aexample.com\0nobody"):
-        answers.store_result(key, ABSENT, b"", NOW)
+        answers.store_result(key, RESULT_NOT_FOUND, b"", NOW)
     for user in (b"ben", b"carl"):
-        answers.store_result(b"uexample.com\0" + user, FOUND, b"", NOW)
+        answers.store_result(b"uexample.com\0" + user, RESULT_FOUND, b"", NOW)
     for serial in range(16, 200, 16) if tables.nonces else ():  # twelve nonces for ten slots
         tables.nonces.record_use(serial, NOW * 1_000 + serial, 1, 1, NOW + 1)
     addresses = [
@@ -564,7 +568,7 @@ def page(child: ChildProcessContext, commands: CommandRegistry, asked: str) -> s
 def heard(child: ChildProcessContext, since: int) -> Iterator[str]:
     """Yield the table changes after `since` and the messages sent to other processes."""
     tables, ring = child.tables, child.tables.changes
-    while ring.read_entry(since) == READ:
+    while ring.read_entry(since) == ENTRY_RECORD_CHANGED:
         since = ring.next_position
         yield f"{TABLES[ring.table]} {ring.key.replace(bytes(1), b' ').decode()}"
     for place in tables.places.active_slots():

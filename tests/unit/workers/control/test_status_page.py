@@ -24,7 +24,7 @@ from workers.control.event_text import (
 )
 from workers.control.health import HealthCheckResult, HealthStatus
 from workers.control.markup import (
-    GAP_S,
+    CHART_GAP_S,
     HTML_FORMATTER,
     render_charts,
     render_colored_state,
@@ -34,7 +34,7 @@ from workers.control.markup import (
 )
 from workers.control.number_matching import matches_phone_number, normalize_phone_number
 from workers.control.status_page import StatusPage, run_button_action
-from workers.runtime.day_samples import DAY_S, STEP_S, load_metric_samples
+from workers.runtime.day_samples import DAY_S, SAMPLE_INTERVAL_S, load_metric_samples
 from workers.settings.sections import Config
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 from workers.timekeeper.day import DailyMetricsSampler
@@ -351,7 +351,7 @@ def test_page_lists_failures_of_last_24_hours(child, keeper):
     for hours in (23, 25):
         at_ms = (NOW - 3_600 * hours) * 1_000
         keeper.record_event(CALL._replace(at_ms=at_ms, code=500, phrase=b"%d hours ago" % hours))
-    assert keeper.day.failures == 2
+    assert keeper.daily_metrics.failures == 2
     found = words(page(child))
     assert ("23 hours ago" in found, "25 hours ago" in found) == (True, False)
 
@@ -453,13 +453,13 @@ def test_day_view_has_three_graphs(child, keeper):
     for step in range(400):
         for second in (0, 1, 100):
             day.failures += step % 2
-            day.tick(now - (400 - step) * STEP_S + second)
-    assert len(load_metric_samples(path)) == DAY_S // STEP_S
+            day.tick(now - (400 - step) * SAMPLE_INTERVAL_S + second)
+    assert len(load_metric_samples(path)) == DAY_S // SAMPLE_INTERVAL_S
     assert DailyMetricsSampler(child)._samples == load_metric_samples(path), "over a restart"
     found = page(child)
     assert found.count("<svg") == 3
     half = DAY_S // 2
-    points = [(0, 0), (half, 5), (half + GAP_S, 10), (half + 2 * GAP_S + 1, 0)]
+    points = [(0, 0), (half, 5), (half + CHART_GAP_S, 10), (half + 2 * CHART_GAP_S + 1, 0)]
     assert render_svg_path(points, 10) == (
         "M0.0 39.0L0.0 39.0M143.0 20.5L144.0 20.5L147.0 2.0M149.0 39.0L150.0 39.0"
     )

@@ -17,12 +17,12 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 from proxy.features.lookups.http_lookup import (
-    ANSWERED,
+    LOOKUP_OK,
+    LOOKUP_TIMED_OUT,
+    LOOKUP_UNREACHABLE,
     PUSH_URL,
-    TOO_LARGE,
-    TOO_LATE,
-    TOO_MANY,
-    UNREACHABLE,
+    RESPONSE_TOO_LARGE,
+    TOO_MANY_LOOKUPS,
     HttpLookupRequest,
 )
 from workers.lookups.process import WARNING_INTERVAL_S, HttpLookupService
@@ -38,7 +38,7 @@ Play = Callable[[Ask], list[tuple[int, int, int]]]
 
 
 async def finish_queries(service: HttpLookupService) -> None:
-    while service.open_lookups or service.pushes:
+    while service.open_lookups or service.push_tasks:
         await asyncio.sleep(0.001)
 
 
@@ -107,13 +107,17 @@ def test_pushes_and_lookups_have_separate_concurrency_limits(play):
         for number in range(1, 5):
             asker.start_query(HttpLookupRequest(number, 1, 40, f"{url}0"))
             asker.start_query(HttpLookupRequest(10 + number, 1, 40, PUSH_URL, "", PUSH))
-        assert (asker.open_lookups, len(asker.pushes)) == (2, 3)
+        assert (asker.open_lookups, len(asker.push_tasks)) == (2, 3)
         await finish_queries(asker)
         assert time.monotonic() - began > 0.039, "each has had its time"
 
     told = play(ask)
-    assert told[:3] == [(3, 0, TOO_MANY), (4, 0, TOO_MANY), (14, 0, TOO_MANY)]
-    assert sorted(told[3:]) == [(number, 0, TOO_LATE) for number in (1, 2, 11, 12, 13)]
+    assert told[:3] == [
+        (3, 0, TOO_MANY_LOOKUPS),
+        (4, 0, TOO_MANY_LOOKUPS),
+        (14, 0, TOO_MANY_LOOKUPS),
+    ]
+    assert sorted(told[3:]) == [(number, 0, LOOKUP_TIMED_OUT) for number in (1, 2, 11, 12, 13)]
 
 
 def test_webhook_sender_failure_ends_process(child, tmp_path):
@@ -137,7 +141,7 @@ def test_process_sleeps_until_worker_sends_request(play):
             asker.drain_mailbox()
         await finish_queries(asker)
 
-    assert play(ask) == [(1, 200, ANSWERED)]
+    assert play(ask) == [(1, 200, LOOKUP_OK)]
 
 
 def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monkeypatch):
@@ -157,12 +161,12 @@ def test_process_beats_does_not_decompress_and_stops_without_waiting(play, monke
             == asker.child.log.on_asyncio_exception
         )
         assert asyncio.get_running_loop().remove_reader(asker.mailbox.eventfd), "workers wake it"
-        asker.pushes.add(push := asyncio.create_task(asyncio.Event().wait()))
+        asker.push_tasks.add(push := asyncio.create_task(asyncio.Event().wait()))
         os.eventfd_write(stop, 1)
         assert (await serving, push.cancelled()) == (0, True)
         os.close(stop)
 
-    assert play(ask) == [(1, 200, ANSWERED)]
+    assert play(ask) == [(1, 200, LOOKUP_OK)]
 
 
 def test_results_for_busy_worker_are_delivered_later(play):
@@ -171,7 +175,7 @@ def test_results_for_busy_worker_are_delivered_later(play):
     async def ask(asker: HttpLookupService, url: str) -> None:
         while not asker.deliveries.pending:
             sent.append(len(sent))
-            asker.send_result(HttpLookupRequest(sent[-1], 1, 1, url), 200, ANSWERED, bytes(300))
+            asker.send_result(HttpLookupRequest(sent[-1], 1, 1, url), 200, LOOKUP_OK, bytes(300))
         inbox = asker.child.tables.inbox(1)
         early = [unpack_from("<Q", data, 1)[0] for *_, data in inbox.pop_batch(100_000)]
         assert early == sent[:-1]
@@ -179,20 +183,20 @@ def test_results_for_busy_worker_are_delivered_later(play):
         while asker.is_retry_scheduled:
             await asyncio.sleep(0)
 
-    assert play(ask) == [(len(sent) - 1, 200, ANSWERED)]
+    assert play(ask) == [(len(sent) - 1, 200, LOOKUP_OK)]
 
 
 def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
     """Redirects are not followed, because they could point at hosts only this machine reaches."""
     questions = {
-        ("300", None): (200, ANSWERED),  # the maximum size in bytes that the settings allow
-        ("301", None): (0, TOO_LARGE),
-        ("pieces", None): (0, TOO_LARGE),
-        ("away", None): (302, ANSWERED),
-        ("posted", b""): (201, ANSWERED),
-        ("posted", b"x"): (201, ANSWERED),
-        ("posted", None): (400, ANSWERED),
-        ("[", None): (0, UNREACHABLE),
+        ("300", None): (200, LOOKUP_OK),  # the maximum size in bytes that the settings allow
+        ("301", None): (0, RESPONSE_TOO_LARGE),
+        ("pieces", None): (0, RESPONSE_TOO_LARGE),
+        ("away", None): (302, LOOKUP_OK),
+        ("posted", b""): (201, LOOKUP_OK),
+        ("posted", b"x"): (201, LOOKUP_OK),
+        ("posted", None): (400, LOOKUP_OK),
+        ("[", None): (0, LOOKUP_UNREACHABLE),
     }
 
     async def ask(asker: HttpLookupService, url: str) -> None:
@@ -206,7 +210,7 @@ def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
         )
         asker.start_query(odd)
 
-    assert [said[1:] for said in play(ask)] == [*questions.values(), (0, UNREACHABLE)]
+    assert [said[1:] for said in play(ask)] == [*questions.values(), (0, LOOKUP_UNREACHABLE)]
     assert sum("HTTP lookup failed" in line for line in lines) == 2
     assert "http:" not in "".join(lines), "a URL may hold a password"
     assert "HTTP lookup failed host=127.0.0.1 error=ValueError" in lines[-1]
@@ -238,13 +242,13 @@ def test_each_failing_push_service_is_logged_once_a_minute(play, lines):
             ("apns", 300, 0.0),
             ("fcm", 500, 20.0),
         ):
-            silent = asker.silent_until
-            asker.silent_until = {name: at - later_s for name, at in silent.items()}
+            silent = asker.log_suppressed_until
+            asker.log_suppressed_until = {name: at - later_s for name, at in silent.items()}
             push = json.dumps({"provider": provider}).encode()
-            asker.send_result(HttpLookupRequest(1, 1, 1, PUSH_URL, "", push), status, ANSWERED)
+            asker.send_result(HttpLookupRequest(1, 1, 1, PUSH_URL, "", push), status, LOOKUP_OK)
             told.append(sum("push failed" in line for line in lines))
         asker.send_result(
-            HttpLookupRequest(1, 1, 1, PUSH_URL, "", b'{"provider":"own"}'), 0, TOO_LATE
+            HttpLookupRequest(1, 1, 1, PUSH_URL, "", b'{"provider":"own"}'), 0, LOOKUP_TIMED_OUT
         )
 
     play(ask)

@@ -22,7 +22,12 @@ from h2.events import DataReceived, RequestReceived, StreamEnded
 
 from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupRequest
 from workers.lookups.process import HttpLookupService
-from workers.lookups.push_services import HOSTS, TOKEN_LIFETIME_S, PushAuthToken, PushServiceClient
+from workers.lookups.push_services import (
+    PUSH_SERVICE_URLS,
+    TOKEN_LIFETIME_S,
+    PushAuthToken,
+    PushServiceClient,
+)
 from workers.runtime.mailbox import Mailbox
 from workers.settings.push import PushSettings
 
@@ -107,7 +112,7 @@ def play(tmp_path: Path, keys) -> Callable[[Ask], None]:
         account = {"project_id": "example", "client_email": "us@example", "token_uri": f"{url}/t"}
         google.write_text(json.dumps({**account, "private_key": pem(keys[1])}))
         settings = PushSettings(apple_key=apple, google_account=google)
-        services = PushServiceClient(settings, dict.fromkeys(HOSTS, url))
+        services = PushServiceClient(settings, dict.fromkeys(PUSH_SERVICE_URLS, url))
         try:
             await ask(services, fake)
         finally:
@@ -222,9 +227,9 @@ async def make(now: int) -> str:
 
 def test_auth_token_backoff_is_capped_at_token_lifetime():
     login = PushAuthToken(make)
-    login.token, login.pause_s = "old", TOKEN_LIFETIME_S - 1.0
+    login.token, login.renewal_backoff_s = "old", TOKEN_LIFETIME_S - 1.0
     asyncio.run(login.get(refused=login.token))
-    assert login.pause_s == TOKEN_LIFETIME_S
+    assert login.renewal_backoff_s == TOKEN_LIFETIME_S
 
 
 def test_auth_token_lifetime_meets_apple_limits():
@@ -235,10 +240,10 @@ def test_auth_token_lifetime_meets_apple_limits():
     login = PushAuthToken(make)
     asyncio.run(login.get())
     for minutes, is_new in ((20, False), (59, True), (-60, True)):
-        login.token, login.made_at = "old", time.time() - 60 * minutes
+        login.token, login.created_at = "old", time.time() - 60 * minutes
         assert (asyncio.run(login.get()) != "old") == is_new
-    assert login.pause_s == 0, "none was refused"
-    login.token, login.made_at = "new", time.time() - 60
+    assert login.renewal_backoff_s == 0, "none was refused"
+    login.token, login.created_at = "new", time.time() - 60
     assert asyncio.run(login.get(refused="old")) == "new", "a late refusal of the one before"
 
 
@@ -247,7 +252,7 @@ def test_apple_team_may_be_configured(tmp_path, keys):
     services = PushServiceClient(PushSettings(apple_key=key, apple_team="TEAM654321"))
     reached = [services.supports_provider(each) for each in ("apns", "apns.dev", "fcm", "other")]
     assert reached == [True, True, False, False]
-    token = asyncio.run(services.apple.get()).removeprefix("bearer ")
+    token = asyncio.run(services.apns_auth.get()).removeprefix("bearer ")
     assert jwt.decode(token, keys[0].public_key(), ["ES256"])["iss"] == "TEAM654321"
     asyncio.run(services.client.aclose())
 
@@ -266,7 +271,7 @@ def test_one_key_enables_only_its_service(child, tmp_path, setting, name, told):
     asker = HttpLookupService(child, Mailbox.open(4_096))
     assert asyncio.run(asker.serve()) == 0
     assert asker.services is not None
-    assert [each for each in HOSTS if asker.services.supports_provider(each)] == told
+    assert [each for each in PUSH_SERVICE_URLS if asker.services.supports_provider(each)] == told
     assert asker.services.client.is_closed
     os.close(child.stop_fd), os.close(child.parent_fd)
 
@@ -285,7 +290,7 @@ def test_failed_token_request_is_not_repeated_for_each_push(play):
 def test_token_renewals_are_limited_when_all_are_rejected(play):
     async def ask(services, fake):
         fake.answers["/3/device/00fc13ad"] = (403, b'{"reason":"InvalidProviderToken"}')
-        services.team = "TEAM123456"
+        services.apple_team_id = "TEAM123456"
         assert [await services.send(APPLE) for _ in range(20)] == [403] * 20
         assert len({head["authorization"] for head, _ in fake.asked}) <= 4
         assert len(fake.asked) < 20 + 4, "a push is sent again with a new one only"
@@ -313,7 +318,7 @@ def test_app_of_another_apple_team_is_rejected(play):
 @pytest.mark.parametrize("is_reset", [False, True])
 def test_push_is_resent_when_connection_was_just_closed(play, is_reset):
     async def ask(services, fake):
-        services.team = "TEAM123456"
+        services.apple_team_id = "TEAM123456"
         fake.closes_at, fake.resets = 2, is_reset
         assert [await services.send(APPLE) for _ in range(3)] == [200] * 3
         assert len(fake.asked) == 4
@@ -323,7 +328,7 @@ def test_push_is_resent_when_connection_was_just_closed(play, is_reset):
 
 def test_malformed_device_token_does_not_affect_other_pushes(play):
     async def ask(services, fake):
-        services.team = "TEAM123456"
+        services.apple_team_id = "TEAM123456"
         odd = {**APPLE, "param": "TEAM123456.org.example\r\nx: y.voip"}
         sent = [services.send(each) for each in (APPLE, odd, {**APPLE, "prid": "a/../b\n?"}, APPLE)]
         assert await asyncio.gather(*sent) == [200, 410, 200, 200]
@@ -338,7 +343,7 @@ def test_fcm_push_for_call(play, keys):
         assert await asyncio.gather(*(services.send(GOOGLE) for _ in range(2))) == [200, 200]
         (_, form), (head, body), _ = fake.asked
         signed = parse_qs(form.decode())["assertion"][0]
-        audience = services.account["token_uri"]
+        audience = services.google_account["token_uri"]
         claims = jwt.decode(signed, keys[1].public_key(), ["RS256"], audience=audience)
         assert claims["iss"] == "us@example"
         assert claims["exp"] - claims["iat"] == 3_600, "the most that Google takes"
@@ -363,7 +368,7 @@ def test_unreachable_service_raises_os_error(play):
         gone = await asyncio.start_server(fake.accept, "127.0.0.1", 0)
         port = gone.sockets[0].getsockname()[1]
         gone.close()
-        services.hosts = dict.fromkeys(HOSTS, f"http://127.0.0.1:{port}")
+        services.hosts = dict.fromkeys(PUSH_SERVICE_URLS, f"http://127.0.0.1:{port}")
         with pytest.raises(OSError, match="ConnectError"):
             await services.send(APPLE)
 

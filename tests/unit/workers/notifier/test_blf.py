@@ -290,9 +290,9 @@ def test_backup_node_sends_no_notify_until_it_becomes_active(child):
     page.set_sharing_tag_state(b"vip", 2 << 16 | 7, active=True)
     assert len(office.told(61)[InternalMessage.NOTIFY]) == 1, "also of what was told long ago"
     page.set_expiry_cutoffs(77, 88, 5)
-    assert office.lamps._horizon(99) == (7, 99, 0, 77), "what has run out goes at once"
+    assert office.lamps._get_expiry_cutoffs(99) == (7, 99, 0, 77), "what has run out goes at once"
     office.subscriptions.tag = b""
-    assert office.lamps._horizon(99) == (7, 99, 5, 77), "but not another node's"
+    assert office.lamps._get_expiry_cutoffs(99) == (7, 99, 5, 77), "but not another node's"
 
 
 @pytest.mark.parametrize("takes_over", [False, True])

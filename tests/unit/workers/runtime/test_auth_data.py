@@ -16,7 +16,7 @@ from proxy.core.pending import TIMED_OUT, Pending
 from proxy.core.registry import Features
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
-from proxy.features.auth.result_cache import ABSENT, FOUND, UserCache
+from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_NOT_FOUND, UserCache
 from proxy.features.auth.user_queries import subscriber_cache_key
 from proxy.features.policy_tools.toolbox import PolicyServices
 from proxy.limits.counters import LOCK_TIMEOUTS
@@ -34,7 +34,7 @@ from workers.tables.shared_files import open_shared_tables
 from workers.tables.users import ADDRESSES_LIST, DIALPLAN_LIST, DOMAINS_LIST, AccessTables
 from workers.timekeeper.process import TableSweeper
 from workers.udp.authentication import (
-    LIST_KINDS,
+    QUERY_KIND_BY_LIST,
     DatabaseListLoader,
     broadcast_credentials_result,
     create_nonces,
@@ -74,7 +74,7 @@ def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
         for full in (b"", b"carol@" + domain)
     ]
     for key in keys:
-        answers_of(tables).store_result(key, FOUND, b"\1", int(time.time()))
+        answers_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
     child.config = child.config.model_copy(
         update={
             "node": child.config.node.model_copy(update={"domains": ("example.org",)}),
@@ -86,11 +86,11 @@ def test_auth_drop_removes_all_cache_entries_of_user(child, tables, realm):
         answers_of(tables).invalidate(key)
     assert commands.call("auth_show", ["carol", "example.com"])["state"] == "known"
     for key in keys[:-1]:
-        answers_of(tables).store_result(key, ABSENT, b"", int(time.time()) + 500)
+        answers_of(tables).store_result(key, RESULT_NOT_FOUND, b"", int(time.time()) + 500)
     shown = commands.call("auth_show", ["carol", "example.com"])
     assert (shown["state"], shown["algorithms"], shown["age"] >= 0) == ("known", ["MD5"], True)
     for key in keys:
-        answers_of(tables).store_result(key, FOUND, b"\1", int(time.time()))
+        answers_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
     assert commands.call("auth_drop", ["carol", "example.com"]) == "OK"
     assert tables.answers.count == 0
 
@@ -100,7 +100,7 @@ def test_auth_drop_accepts_domain_known_only_to_database(child, tables):
     child.config = child.config.model_copy(update={"node": node})
     for domain in (b"listed.example", b"Voice", b"a.example", b"b.example"):
         key = subscriber_cache_key(b"carol", b"Voice", domain, b"")
-        answers_of(tables).store_result(key, FOUND, b"\1", int(time.time()))
+        answers_of(tables).store_result(key, RESULT_FOUND, b"\1", int(time.time()))
     auth = child.config.auth.model_copy(update={"realm": "Voice"})
     child.config = child.config.model_copy(update={"auth": auth})
     assert CommandRegistry(child).call("auth_drop", ["carol", "Listed.Example."]) == "OK"
@@ -109,7 +109,7 @@ def test_auth_drop_accepts_domain_known_only_to_database(child, tables):
 
 def test_auth_drop_without_user_clears_cache(child, tables):
     for number in range(50):
-        answers_of(tables).store_result(b"s%d" % number, FOUND, b"\1", int(time.time()))
+        answers_of(tables).store_result(b"s%d" % number, RESULT_FOUND, b"\1", int(time.time()))
     assert CommandRegistry(child).call("auth_drop", []) == "OK"
     assert tables.answers.count == 0
 
@@ -125,8 +125,8 @@ def test_next_query_discards_timed_out_queries(child, tmp_path_factory):
 
 
 def test_lists_complete_with_first_version_storage_status(child, tables):
-    lists = DatabaseListLoader(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
-    lists.seen = dict.fromkeys(lists.seen, 1)
+    lists = DatabaseListLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
+    lists.applied_generations = dict.fromkeys(lists.applied_generations, 1)
     assert not lists.is_initial_load_done, "nobody has said anything"
     told = {"databases": [{"state": "up"}], "loaded": True}
     child.tables.storage.write(orjson.dumps(told))
@@ -147,8 +147,11 @@ def test_lists_complete_with_first_version_storage_status(child, tables):
 def test_worker_starts_once_bindings_are_loaded_or_databases_are_down(
     child, tables, states, loaded, is_complete
 ):
-    lists = DatabaseListLoader(child, tables, worker=None, ask=None)  # type: ignore[arg-type]
-    lists.seen, lists.has_hash_result = dict.fromkeys(lists.seen, 1), True
+    lists = DatabaseListLoader(child, tables, worker=None, send_query=None)  # type: ignore[arg-type]
+    lists.applied_generations, lists.has_hash_result = (
+        dict.fromkeys(lists.applied_generations, 1),
+        True,
+    )
     databases = [{"state": each} for each in states]
     told = {"databases": databases, "loaded": loaded, "away": False, "lists": True}
     child.tables.storage.write(orjson.dumps(told))
@@ -159,11 +162,11 @@ def test_a_list_is_read_once(child, tables):
     worker: Any = SimpleNamespace(now=5.0, addresses=None)
     lists = DatabaseListLoader(child, tables, worker, lambda kind, fields, pending: None)
     lists.query_list(ADDRESSES_LIST)
-    assert 5.0 < lists.load_at[ADDRESSES_LIST] < 60  # retry time, in case no result arrives
+    assert 5.0 < lists.next_query_at[ADDRESSES_LIST] < 60  # retry time, in case no result arrives
     lists.on_list_loaded(ADDRESSES_LIST, TIMED_OUT)  # the result may still arrive
-    assert lists.load_at[ADDRESSES_LIST] == 65
+    assert lists.next_query_at[ADDRESSES_LIST] == 65
     lists.on_list_loaded(ADDRESSES_LIST, SimpleNamespace(status=QueryStatus.ANSWERED, rows=[]))
-    assert lists.load_at[ADDRESSES_LIST] == float("inf")
+    assert lists.next_query_at[ADDRESSES_LIST] == float("inf")
 
 
 @pytest.mark.parametrize(("known", "generation"), [(0, 1), (3, 3)])
@@ -173,7 +176,7 @@ def test_missing_table_keeps_previous_list(child, tables, known, generation):
     for _ in range(known):
         page.publish_rows(place, [])
     lists.on_list_loaded(ADDRESSES_LIST, SimpleNamespace(status=QueryStatus.FAILED))
-    assert (page.generation(place), lists.load_at[ADDRESSES_LIST]) == (generation, 305)
+    assert (page.generation(place), lists.next_query_at[ADDRESSES_LIST]) == (generation, 305)
 
 
 class Loading:
@@ -217,9 +220,9 @@ def test_one_worker_loads_lists_and_all_apply_them(child, tables, tmp_path_facto
     """A missing table is retried rarely; an unreachable database is retried soon."""
     other = Loading(child, tmp_path_factory.mktemp("other"), first=False)
     first = Loading(child, tmp_path_factory.mktemp("first"), first=True)
-    assert first.play(1) == sorted(LIST_KINDS.values())
+    assert first.play(1) == sorted(QUERY_KIND_BY_LIST.values())
     assert first.play(9) == [QueryKind.ADDRESSES]
-    assert first.lists.seen[DIALPLAN_LIST], "who has no such table waits for none"
+    assert first.lists.applied_generations[DIALPLAN_LIST], "who has no such table waits for none"
     assert other.play(1) == []
     assert (first.serves, other.serves) == (True, True)
     assert first.play(300).count(QueryKind.DIALPLAN) == 1
@@ -242,14 +245,14 @@ def test_a_list_that_changes_while_it_is_read_is_read_again(child, tables, tmp_p
     worker, served = Loading(child, tmp_path_factory.mktemp("own"), first=False), []
     page, place = tables.locate_row_list(DOMAINS_LIST)
     page.publish_rows(place, [[b"new.example", None, b"0"]])
-    checksum_at = page._half_at(page._list_at(place), 1) + 8
+    checksum_at = page._buffer_offset(page._list_offset(place), 1) + 8
     for checksum in (0, page.arena.u64(checksum_at)):
         page.arena.put_u64(checksum_at, checksum)
         worker.lists.apply_published_lists()
         served.append(worker.serves)
     assert served == [False, True]
     page.publish_rows(place, [[b"new.example", None, b"0"]])
-    page.arena.put_u64(page._half_at(page._list_at(place), 2) + 8, 0)
+    page.arena.put_u64(page._buffer_offset(page._list_offset(place), 2) + 8, 0)
     worker.lists.apply_published_lists()
     assert worker.serves, "until then the one before holds"
 
@@ -279,7 +282,9 @@ def test_addresses_and_dialplan_apply_to_all_and_one_worker_logs_errors(
                 each.world.worker.features[PolicyServices].dialplan.translate("110", 3).number
                 == b"112"
             )
-            assert each.lists.seen[ADDRESSES_LIST] == tables.row_lists.generation(ADDRESSES_LIST)
+            assert each.lists.applied_generations[ADDRESSES_LIST] == tables.row_lists.generation(
+                ADDRESSES_LIST
+            )
     assert sum("ignored" in line for line in lines) == 4, "the rows, and how many they are"
     assert sum("row ignored table=dialplan" in line for line in lines) == 1
     assert sum("row ignored table=address" in line for line in lines) == 1
@@ -292,12 +297,12 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
     child, tables, tmp_path_factory, lines, monkeypatch
 ):
     worker, groups = Loading(child, tmp_path_factory.mktemp("own"), first=True), []
-    worker.lists.load_at = dict.fromkeys(LIST_KINDS, float("inf"))
+    worker.lists.next_query_at = dict.fromkeys(QUERY_KIND_BY_LIST, float("inf"))
     good = [b"4", b"192.0.2.9", b"32", b"0", b"any", None, None]
     bad = [b"4", b"nowhere", b"32", b"0", b"any", None, None]
     tables.row_lists.publish_rows(ADDRESSES_LIST, [good, bad, bad, bad])
-    monkeypatch.setattr("proxy.features.auth.address_groups.MAX_REPORTED_ROWS", 2)
-    monkeypatch.setattr("proxy.features.auth.address_groups.ROWS_PER_STEP", 1)
+    monkeypatch.setattr("proxy.features.auth.address_groups.MAX_REPORTED_BAD_ROWS", 2)
+    monkeypatch.setattr("proxy.features.auth.address_groups.ROWS_PER_LOAD_BATCH", 1)
     for _ in range(2):
         worker.lists.tick()
         groups.append(
@@ -318,10 +323,13 @@ def test_serving_worker_applies_long_list_incrementally_and_once(
     assert all_of_them == "rows ignored table=address rows=3\n"
 
 
-@pytest.mark.parametrize("lacking", list(LIST_KINDS))
+@pytest.mark.parametrize("lacking", list(QUERY_KIND_BY_LIST))
 def test_worker_waits_for_each_list_that_storage_supports(child, tables, lacking):
-    lists, found = DatabaseListLoader(child, tables, worker=None, ask=None), []  # type: ignore[arg-type]
-    lists.seen, lists.has_hash_result = dict.fromkeys(lists.seen, 1) | {lacking: 0}, True
+    lists, found = DatabaseListLoader(child, tables, worker=None, send_query=None), []  # type: ignore[arg-type]
+    lists.applied_generations, lists.has_hash_result = (
+        dict.fromkeys(lists.applied_generations, 1) | {lacking: 0},
+        True,
+    )
     for more in ({}, {"lists": True}):
         told = {"databases": [{"state": "up"}], "loaded": True, **more}
         child.tables.storage.write(orjson.dumps(told))
@@ -398,7 +406,7 @@ def test_table_files_persist_and_can_be_resized(tmp_path, log):
     tables = open_shared_tables(config, log)
     now_ms = time.time_ns() // 1_000_000 + 1
     tables.nonces.record_use(7, now_ms, 1, 1, now_ms // 1000)
-    answers_of(tables).store_result(b"sr\0u", FOUND, b"body", now_ms // 1000)
+    answers_of(tables).store_result(b"sr\0u", RESULT_FOUND, b"body", now_ms // 1000)
     tables.lists.publish_rows(DOMAINS_LIST, [[b"example.org", None, b"0"]])
     tables.close(clean=True)
     again = open_shared_tables(config, log)
@@ -426,8 +434,8 @@ def test_corrupt_table_file_is_renamed(tmp_path, log, lines):
 def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeypatch):
     answers = answers_of(tables)
     now = int(time.time())
-    answers.store_result(b"sr\0known", FOUND, b"", now)
-    answers.store_result(b"sr\0absent", ABSENT, b"", now)
+    answers.store_result(b"sr\0known", RESULT_FOUND, b"", now)
+    answers.store_result(b"sr\0absent", RESULT_NOT_FOUND, b"", now)
     sweeper, left = TableSweeper(child), []
     for seconds in (9, 10):
         sweeper.tick(float(seconds), now + seconds)
@@ -439,7 +447,7 @@ def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeyp
     tables.answers.arena.unlock(tables.answers.stripe_lock_offset(hashed))
     assert (tables.answers.count, child.tables.slots.counter_total(LOCK_TIMEOUTS)) == (1, 1)
     for number in range(80):
-        answers.store_result(b"sr\0%d" % number, ABSENT, b"", now)
+        answers.store_result(b"sr\0%d" % number, RESULT_NOT_FOUND, b"", now)
     pauses.clear(), monkeypatch.setattr("workers.timekeeper.process.SWEEP_BATCH", 4)
     sweeper.expire_lookup_cache(now + 1000)
     assert (tables.answers.count, len(pauses) > 5) == (0, True)
@@ -447,6 +455,8 @@ def test_timekeeper_removes_expired_cache_entries(child, tables, pauses, monkeyp
         run(lambda: [tables.answers.lock_stripe(3), tables.answers.slabs.allocate_slot(99, 3, 0)])
         == 0
     )
-    monkeypatch.setattr("workers.timekeeper.process.SCAVENGE_SLOTS", 10**9)  # scan every slot
+    monkeypatch.setattr(
+        "workers.timekeeper.process.LEAK_CHECK_SLOTS_PER_TICK", 10**9
+    )  # scan every slot
     sweeper.expire_lookup_cache(now + 1000)
     assert tables.answers.recovered_slot_count == 1, "and what a dead writer had taken"

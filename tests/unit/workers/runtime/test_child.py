@@ -36,7 +36,7 @@ from workers.supervisor.restarts import (
     decide_restart,
     record_child_failure,
 )
-from workers.supervisor.signals import COMMANDS, SAFE_READ_BYTES, SupervisorPoller
+from workers.supervisor.signals import COMMAND_SIGNALS, SAFE_READ_BYTES, SupervisorPoller
 from workers.supervisor.slots import ChildSlot, ProcessExit
 from workers.system.clocks import monotonic_ms
 
@@ -146,7 +146,7 @@ def resources() -> Iterator[SupervisorResources]:
     """Yield supervisor resources that consist of the readiness pipe only."""
     made = SupervisorResources.__new__(SupervisorResources)
     made.readiness_pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-    made._arrivals, made._unread = bytearray(SAFE_READ_BYTES), 0
+    made._ready_pids_buffer, made._ready_pids_unread_bytes = bytearray(SAFE_READ_BYTES), 0
     yield made
     for fd in made.readiness_pipe:
         os.close(fd)
@@ -187,7 +187,7 @@ def test_readiness_report_survives_memory_error(resources):
 
 
 def test_signals_survive_memory_error(resources):
-    sent, bell = sorted(COMMANDS), os.eventfd(1)
+    sent, bell = sorted(COMMAND_SIGNALS), os.eventfd(1)
     before, waiter, read = signal.pthread_sigmask(signal.SIG_BLOCK, sent), SupervisorPoller(), []
     for number in sent:
         signal.raise_signal(number)
@@ -250,7 +250,7 @@ def test_child_may_prepare_slowly_and_applies_revision_on_commit(
     asked, taken, board, found = [], [], child.revision_board, []
     child.prepare = prepare
     board.store_revision(ConfigRevision(child.config, b"new")), board.offer_revision()
-    for step in (int, int, int, lambda: board.commit_or_withdraw(holds=not fails), int):
+    for step in (int, int, int, lambda: board.commit_or_withdraw(should_commit=not fails), int):
         step(), child.heartbeat()
         found.append(
             (
@@ -282,13 +282,13 @@ def test_rejected_revision_leaves_no_state(child: ChildProcessContext):
     board = child.revision_board
     board.store_revision(ConfigRevision(child.config, b"refused")), board.offer_revision()
     child.heartbeat()
-    board.commit_or_withdraw(holds=False)
+    board.commit_or_withdraw(should_commit=False)
     ConfigReloadFollower(board, 5)  # a newly forked child
     assert board.get_active_revision(5) == 1
     (
         board.store_revision(ConfigRevision(child.config, b"good")),
         board.offer_revision(),
-        board.commit_or_withdraw(holds=True),
+        board.commit_or_withdraw(should_commit=True),
     )
     child.heartbeat_and_yield()
     assert child.policy_bytecode == b"good"

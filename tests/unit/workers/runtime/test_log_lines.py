@@ -10,12 +10,12 @@ from pathlib import Path
 import orjson
 import pytest
 
-from workers.runtime.log_levels import ROWS, SharedLogLevels
+from workers.runtime.log_levels import MAX_PROCESS_ROWS, SharedLogLevels
 from workers.runtime.logs import (
     BACKLOG_BYTES,
-    BURST,
-    LINE_BYTES,
-    PERIOD_S,
+    MAX_LINE_BYTES,
+    MAX_LINES_PER_PERIOD,
+    RATE_LIMIT_PERIOD_S,
     Log,
     LogPipe,
     LogRateLimiter,
@@ -36,7 +36,7 @@ def said(event: str, /, **fields: object) -> dict[str, object]:
     Also assert that the line fits one atomic pipe write and has no control characters.
     """
     line = format_json_log_line(WHEN, "info", "p[a][7]", event, fields)
-    assert (len(line) <= LINE_BYTES, line.decode()[:-1].isprintable()) == (True, True)
+    assert (len(line) <= MAX_LINE_BYTES, line.decode()[:-1].isprintable()) == (True, True)
     found = orjson.loads(line)
     assert {name: found.pop(name) for name in HEAD} == HEAD
     return found
@@ -84,16 +84,16 @@ def test_line_is_truncated_only_above_atomic_pipe_write_size(render):
     def line(letters: int) -> bytes:
         return render(WHEN, "info", "p[7]", "e", {"a": "x" * letters})
 
-    room = LINE_BYTES + 1 - len(line(1))
-    assert (len(line(room)), b"x" * room in line(room)) == (LINE_BYTES, True)
-    assert len(line(room + 1)) <= LINE_BYTES
+    room = MAX_LINE_BYTES + 1 - len(line(1))
+    assert (len(line(room)), b"x" * room in line(room)) == (MAX_LINE_BYTES, True)
+    assert len(line(room + 1)) <= MAX_LINE_BYTES
 
 
 def test_suppressed_count_is_reported_once():
     limit = LogRateLimiter()
-    for _ in range(BURST + 3):
+    for _ in range(MAX_LINES_PER_PERIOD + 3):
         limit.admit_line("x", 0.0)
-    assert [limit.admit_line("x", n * PERIOD_S) for n in (1, 2)] == [3, 0]
+    assert [limit.admit_line("x", n * RATE_LIMIT_PERIOD_S) for n in (1, 2)] == [3, 0]
 
 
 def test_failed_callback_is_logged_and_lost_line_is_counted(log, lines):
@@ -109,13 +109,15 @@ def test_per_process_log_levels_survive_upgrade():
     page = SharedLogLevels("error")
     page.set_level(4, row=0)
     heir = SharedLogLevels(fd=page.fd)
-    assert [heir.get_level(row) for row in range(ROWS)] == [4] + [-1] * (ROWS - 1)
+    assert [heir.get_level(row) for row in range(MAX_PROCESS_ROWS)] == [4] + [-1] * (
+        MAX_PROCESS_ROWS - 1
+    )
     assert not os.get_inheritable(page.fd), "what a policy starts does not get it"
     os.close(page.fd), os.close(heir.fd)  # each has its own descriptor
 
 
 def test_log_pipe_is_read_in_bulk_and_not_inherited():
-    pipe, line = LogPipe(), b"x" * (LINE_BYTES - 1) + b"\n"
+    pipe, line = LogPipe(), b"x" * (MAX_LINE_BYTES - 1) + b"\n"
     assert (pipe.write(line), pipe.write(line), pipe.read()) == (True, True, 2 * line)
     assert not any(map(os.get_inheritable, pipe.ends))
     os.close(pipe.ends[0]), os.close(pipe.ends[1])
@@ -175,7 +177,7 @@ def test_rotated_files_are_ordered_by_age_not_name(tmp_path):
 
 def test_line_has_time_and_process_despite_flood_of_other_events(log, lines, tokyo):
     began = datetime.now(UTC).replace(microsecond=0)
-    for event in ["again"] * BURST + ["other"]:
+    for event in ["again"] * MAX_LINES_PER_PERIOD + ["other"]:
         log.info(event)
     when, *words = lines[-1].split()
     assert words == ["info", f"test[{os.getpid()}]:", "other"]

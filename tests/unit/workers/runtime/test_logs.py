@@ -24,9 +24,9 @@ from workers.control.process import _listen
 from workers.runtime import logs
 from workers.runtime.log_levels import SharedLogLevels
 from workers.runtime.logs import (
-    BURST,
-    LINE_BYTES,
-    PERIOD_S,
+    MAX_LINE_BYTES,
+    MAX_LINES_PER_PERIOD,
+    RATE_LIMIT_PERIOD_S,
     Log,
     LogPipe,
     LogRateLimiter,
@@ -85,14 +85,14 @@ def test_any_fields_give_one_line_of_limited_length(render, fields):
     line: bytes = render(WHEN, "info", "p[1]", "event", fields)  # type: ignore[operator]
     assert line.endswith(b"\n")
     assert len(line.splitlines()) == 1
-    assert len(line) <= LINE_BYTES
+    assert len(line) <= MAX_LINE_BYTES
 
 
 @pytest.mark.parametrize("render", [format_text_log_line, format_json_log_line])
 def test_long_values_are_cut(render):
     fields: dict[str, object] = {f"k{n}": "x" * 3_000 for n in range(20)}
     line: bytes = render(WHEN, "info", "p[1]", "event", fields)  # type: ignore[operator]
-    assert (len(line) <= LINE_BYTES, line[-1:]) == (True, b"\n")
+    assert (len(line) <= MAX_LINE_BYTES, line[-1:]) == (True, b"\n")
     if render is format_json_log_line:
         assert orjson.loads(line)["event"] == "event"
         line = format_json_log_line(
@@ -126,30 +126,32 @@ def test_shared_page_sets_level_of_all_processes():
 
 def test_event_is_rate_limited_and_suppressed_count_returned():
     limit = LogRateLimiter()
-    given = [limit.admit_line("x", n / 100) for n in range(BURST + 30)]
-    assert given == [0] * BURST + [-1] * 30
+    given = [limit.admit_line("x", n / 100) for n in range(MAX_LINES_PER_PERIOD + 30)]
+    assert given == [0] * MAX_LINES_PER_PERIOD + [-1] * 30
     assert limit.admit_line("other", 1.0) == 0
-    assert limit.admit_line("x", PERIOD_S + 0.1) == 30
-    assert [limit.admit_line("x", PERIOD_S + 0.2) for _ in range(BURST)] == [0] * (BURST - 1) + [-1]
+    assert limit.admit_line("x", RATE_LIMIT_PERIOD_S + 0.1) == 30
+    assert [
+        limit.admit_line("x", RATE_LIMIT_PERIOD_S + 0.2) for _ in range(MAX_LINES_PER_PERIOD)
+    ] == [0] * (MAX_LINES_PER_PERIOD - 1) + [-1]
 
 
 def test_next_line_reports_suppressed_count(monkeypatch):
     lines, now = [], [0.0]
     said = log(lines)
     monkeypatch.setattr(logs, "time", SimpleNamespace(monotonic=lambda: now[0]))
-    for _ in range(BURST + 3):
+    for _ in range(MAX_LINES_PER_PERIOD + 3):
         said.info("again")
-    now[0] = PERIOD_S
+    now[0] = RATE_LIMIT_PERIOD_S
     said.info("again")
-    assert len(lines) == BURST + 1
+    assert len(lines) == MAX_LINES_PER_PERIOD + 1
     assert lines[-1].endswith(b" again suppressed=3\n")
 
 
 def test_rate_limiter_tracks_limited_number_of_events():
     limit = LogRateLimiter()
-    for number in range(logs.CAUSES * 3):
+    for number in range(logs.MAX_RATE_LIMITED_EVENTS * 3):
         limit.admit_line(str(number), 0.0)
-    assert len(limit._causes) <= logs.CAUSES
+    assert len(limit._counts_by_event) <= logs.MAX_RATE_LIMITED_EVENTS
 
 
 def test_full_pipe_only_drops_lines():
@@ -309,7 +311,7 @@ def test_partial_last_line_is_removed(tmp_path):
     path.write_bytes(detail(1) + b'{"did":"1.1.2","rea')
     assert CdrFile(path).append([detail(2)])
     assert read_last_cdr_dialog_ids(path) == ["1.1.1", "1.1.2"]
-    whole = b"x" * dialogs.TAIL_BYTES + b"\n" + path.read_bytes()
+    whole = b"x" * dialogs.CDR_TAIL_READ_BYTES + b"\n" + path.read_bytes()
     for torn in (9, dialogs.BLOCK_BYTES - 1, 200_000):
         path.write_bytes(whole + b"x" * torn)
         heir = CdrFile(path)

@@ -19,7 +19,7 @@ from proxy.constants import FIRST_STREAM_LISTENER, TCP, TLS
 from proxy.limits.counters import CERTIFICATE_DAYS_LEFT, STREAMS_OPENED
 from proxy.limits.source import parse_source_key
 from proxy.shm.draining_calls import DrainingCalls
-from proxy.shm.flows import NO_PROCESS, OPEN, FlowTable, FlowTables
+from proxy.shm.flows import OPEN, PROCESS_STOPPED, FlowTable, FlowTables
 from proxy.shm.inbox import Inbox
 from proxy.shm.sources import FloodSourceTable
 from proxy.shm.worker_table import WorkerCommand
@@ -157,7 +157,7 @@ def test_streams_process_serves_its_own_socket_of_each_listener(
     assert done == [child.config.streams.memory_mb, "files", "frozen", 50_000, "batch"]
     assert (loop.flows, loop.wake_fd) == (tables[place], mailboxes[place].eventfd)
     assert (loop.listeners_by_id, loop.handshaker.origins) == (listeners, ("https://phone.test",))
-    assert (counted.get(STREAMS_OPENED), loop.flows.state) == (2, NO_PROCESS)
+    assert (counted.get(STREAMS_OPENED), loop.flows.state) == (2, PROCESS_STOPPED)
     assert counted.get(CERTIFICATE_DAYS_LEFT) == (0 if place else 29)
 
 

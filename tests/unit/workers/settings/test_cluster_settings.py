@@ -16,7 +16,7 @@ from workers.settings.cluster_rules import (
     find_cluster_config_warnings,
     gateway_quota_cluster_id,
 )
-from workers.settings.contents import CONTENTS, TABLES_ADDED_AFTER_0_1
+from workers.settings.contents import REPLICATED_DATA_KINDS, TABLES_ADDED_AFTER_0_1
 
 NODE = '[node]\nid = 1\nsecret = "0123456789abcdef"\n[cluster]\n'
 PEER = 'peers = { 2 = "tcp://127.0.0.2:6100" }\n'
@@ -172,7 +172,7 @@ def test_call_counts_are_shared_only_where_dialogs_are_not_replicated(
 def test_first_version_nodes_receive_only_tables_they_know():
     assert {
         each.name
-        for each in CONTENTS
+        for each in REPLICATED_DATA_KINDS
         if each.table_id and each.table_id not in TABLES_ADDED_AFTER_0_1
     } == {*("location", "dialogs", "destinations")}
 

@@ -22,7 +22,7 @@ from workers.settings.routing import default_policy_path
 from workers.settings.sections import Config
 from workers.settings.toml_file import runtime_dir
 from workers.settings.value_types import Endpoint, parse_endpoint
-from workers.system.pure_python import PURE
+from workers.system.pure_python import PURE_PYTHON_ENV_VAR
 
 ROOT = Path(__file__).resolve().parents[4]
 
@@ -525,11 +525,11 @@ def test_media_relays_and_gateways_accept_common_notations(tmp_path):
 
 def test_uncompiled_sources_require_opt_in(monkeypatch):
     monkeypatch.setattr(start, "is_compiled", lambda: False)
-    monkeypatch.delenv(PURE, raising=False)
+    monkeypatch.delenv(PURE_PYTHON_ENV_VAR, raising=False)
     with pytest.raises(SipherdError, match="compiled modules are missing"):
         start.require_compiled_modules(Config())
     start.require_compiled_modules(Config.model_validate({"workers": {"pure": True}}))
-    monkeypatch.setenv(PURE, "")
+    monkeypatch.setenv(PURE_PYTHON_ENV_VAR, "")
     start.require_compiled_modules(Config())
 
 

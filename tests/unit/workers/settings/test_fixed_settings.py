@@ -45,7 +45,7 @@ from workers.storage.process import mirror_write_intervals
 from workers.streams.handshake import ConnectionHandshaker
 from workers.streams.process import build_stream_limits
 from workers.supervisor.resources import LogOutput
-from workers.tables.cluster import inherit_cluster_page
+from workers.tables.cluster import inherit_cluster_state
 from workers.tables.dialogs import dialog_intervals
 from workers.tables.limits import build_pipe_timing, create_configured_pipes
 from workers.tables.shared_files import open_shared_tables
@@ -259,7 +259,7 @@ def test_resolver_uses_configured_servers_and_timeout(config, child):
     child.config = with_setting(config, "resolver", "timeout_seconds", 0.5)
     child.config = with_setting(child.config, "resolver", "nameservers", ["192.0.2.53"])
     resolver = create_resolver(child, lambda *_: None)
-    assert (resolver._servers, resolver._timeout) == (["192.0.2.53"], 0.5)
+    assert (resolver._servers, resolver._query_timeout_s) == (["192.0.2.53"], 0.5)
     resolver.close()
 
 
@@ -335,7 +335,7 @@ def test_tombstone_grace_covers_maximum_clock_lead(config, log):
     config = Config.model_validate({**kept, "cluster": cluster})
     tables = open_shared_tables(config, log)
     assert tables.cluster is not None
-    for page in (tables.cluster, inherit_cluster_page(tables.cluster.arena, config)):
+    for page in (tables.cluster, inherit_cluster_state(tables.cluster.arena, config)):
         assert page.expiry_cutoffs()[:2] == (config.node.id, DEFAULT_TIMING.grace_s + 14)
         assert page.has_tag(b"vip")
     tables.close(clean=True)

@@ -49,11 +49,13 @@ FOLLOWED: dict[tuple[str, str, Any], tuple[Callable[[Any], Any], Any]] = {
     ("dialog", "reinvite_ping_interval", 301): (
         lambda w: w.dialogs.store.rules.intervals.reinvite_ping_interval_s, 301),
     ("dialog", "when_full", "refuse"): (lambda w: w.dialogs.store.rules.refuse_when_full, True),
-    ("flood", "remove_latency", 77): (lambda w: w.features[PolicyServices].bans._seconds, 77),
+    ("flood", "remove_latency", 77): (
+        lambda w: w.features[PolicyServices].bans._ban_duration_s, 77),
     ("flood", "trusted", ("192.0.2.0/24",)): (
-        lambda w: parse_source_key("192.0.2.9") in w.features[PolicyServices].bans._trusted, True),
+        lambda w: parse_source_key("192.0.2.9")
+        in w.features[PolicyServices].bans._trusted_networks, True),
     ("flood", "wrong_passwords", 9):
-        (lambda w: w.features[PolicyServices].bans._wrong_passwords, 9),
+        (lambda w: w.features[PolicyServices].bans._max_wrong_passwords, 9),
     ("limits", "timer_c_seconds", 200): (lambda w: w.timer_c, 200.0),
     ("limits", "transactions", 4_000): (lambda w: w.layer.capacity, 4_000),
     ("metrics", "counters", ("abroad",)): (

@@ -280,7 +280,7 @@ def test_commit_with_unknown_outcome_is_not_retried():
 @pytest.mark.parametrize("reading", [False, True])
 def test_query_deadline_does_not_carry_over_to_next_query(monkeypatch, reading):
     """SQLite occasionally checks the deadline during a BEGIN as well."""
-    monkeypatch.setattr(database_module, "SQLITE_STEPS", 1)
+    monkeypatch.setattr(database_module, "SQLITE_STEPS_PER_CHECK", 1)
     database = Database("sqlite://", RecordingLog(), reading)  # type: ignore[arg-type]
     monkeypatch.setattr(time, "monotonic", lambda: 100.0)
 

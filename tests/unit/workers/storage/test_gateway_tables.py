@@ -35,7 +35,7 @@ from workers.storage import gateway_rows, gateway_tables
 from workers.storage.database import Database
 from workers.storage.gateway_rows import resolve_socket_to_listener
 from workers.storage.gateway_tables import (
-    KEPT_SNAPSHOTS,
+    MAX_SNAPSHOT_FILES,
     RELOAD_WAIT_S,
     RETRY_S,
     GatewayTableLoader,
@@ -105,12 +105,14 @@ def books(child: Any) -> set[str]:
 def test_old_snapshots_are_deleted_and_latest_survives_restart(child, database):
     tables = GatewayTableLoader(child, [database])
     # the last generation has one digit more than the previous one
-    child.tables.gateways.publish_generation(8 - KEPT_SNAPSHOTS)
-    for _ in range(KEPT_SNAPSHOTS + 2):
+    child.tables.gateways.publish_generation(8 - MAX_SNAPSHOT_FILES)
+    for _ in range(MAX_SNAPSHOT_FILES + 2):
         tables._load(configured_gateway_tables(child.config))
     last = child.tables.gateways.snapshot_generation
-    assert books(child) == {f"gateways-{last - number}.book" for number in range(KEPT_SNAPSHOTS)}
-    assert len(tables._snapshots) == KEPT_SNAPSHOTS
+    assert books(child) == {
+        f"gateways-{last - number}.book" for number in range(MAX_SNAPSHOT_FILES)
+    }
+    assert len(tables._snapshots) == MAX_SNAPSHOT_FILES
     tables._snapshots.clear()  # the process has exited
     child.tables.gateways.publish_generation(0)  # as after a reboot
     successor = GatewayTableLoader(child, [])

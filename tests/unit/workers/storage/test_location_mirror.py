@@ -35,7 +35,7 @@ from workers.storage import location_mirror
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
-from workers.storage.location_mirror import RETRY_S, LocationSqlMirror
+from workers.storage.location_mirror import TOMBSTONE_TABLE_RETRY_S, LocationSqlMirror
 from workers.storage.mirror import WriteBatch, default_domain, record_version_for_time
 from workers.storage.mirrored_table import MAX_SURPLUS_PENDING
 from workers.storage.row_writer import DELETE_CHUNK_ROWS
@@ -253,7 +253,7 @@ def test_rows_are_deleted_even_without_removals_table(mirror, editor, lines, mon
     assert write(mirror) == []
     usable = [mirror.tombstones.is_usable]
     mirror.tombstones.write(None, [(AOR, stored(mirror.child)[0])])  # the database is not accessed
-    for seconds in (RETRY_S - 5, RETRY_S + 5):
+    for seconds in (TOMBSTONE_TABLE_RETRY_S - 5, TOMBSTONE_TABLE_RETRY_S + 5):
         later = time.monotonic() + seconds
         with monkeypatch.context() as patched:
             patched.setattr(time, "monotonic", lambda later=later: later)

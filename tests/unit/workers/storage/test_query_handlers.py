@@ -17,7 +17,7 @@ from sqlalchemy.sql.expression import Executable
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.core.pending import TIMED_OUT, Pending
-from proxy.features.auth.result_cache import FOUND, UNKNOWN
+from proxy.features.auth.result_cache import RESULT_FOUND, RESULT_UNKNOWN
 from proxy.features.auth.user_queries import SubscriberQuery
 from proxy.shm.inbox import FULL
 from proxy.shm.table_ids import LOCATION
@@ -427,11 +427,11 @@ USERS = ROWS_PER_PAGE + 1
 @pytest.mark.parametrize(
     ("auth", "state"),
     [
-        ({}, FOUND),
-        ({"calculate_ha1": True}, FOUND),
-        ({"enabled": False}, UNKNOWN),
-        ({"use_domain": False}, UNKNOWN),
-        ({"cache": USERS}, UNKNOWN),  # the cache must hold other entries as well
+        ({}, RESULT_FOUND),
+        ({"calculate_ha1": True}, RESULT_FOUND),
+        ({"enabled": False}, RESULT_UNKNOWN),
+        ({"use_domain": False}, RESULT_UNKNOWN),
+        ({"cache": USERS}, RESULT_UNKNOWN),  # the cache must hold other entries as well
     ],
 )
 def test_query_burst_preloads_all_subscribers_if_realms_are_known(
@@ -457,7 +457,7 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
         began.append(groups.last_row_id == 0)
         while groups.tick(now):
             pass
-    is_read = state == FOUND
+    is_read = state == RESULT_FOUND
     assert began == [is_read, False, is_read], "what has been read holds for a while"
     realm = {"use_domain": True, "calculate_ha1": child.config.auth.calculate_ha1}
     question = SubscriberQuery(b"alice", b"example.com", **realm)

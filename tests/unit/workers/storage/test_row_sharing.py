@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from proxy.features.auth.result_cache import FOUND
+from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.user_queries import AliasQuery, UrisQuery
 from proxy.storage.provisioned import BUCKETS, record_bucket_index, record_id_for_key
 from proxy.storage.queries import QueryKind, StorageQuery
@@ -388,7 +388,7 @@ def test_changed_subscriber_row_invalidates_cache(child, more, is_kept):
         subscriber_cache_keys(child.config, user, "example.com")[0] for user in ("alice", "bob")
     ]
     for key in keys:
-        answers.store_result(key, FOUND, b"", now)
+        answers.store_result(key, RESULT_FOUND, b"", now)
     changes = {"subscriber": [["dave", "example.com"], ["alice", "example.com"]]} | more
     readers = RowCacheInvalidator(child, SimpleNamespace(request_load=lambda _: None))  # type: ignore[arg-type]
     readers.on_rows_changed(changes | {"dispatcher": [["1"]]})
@@ -400,7 +400,7 @@ def test_changed_alias_or_uri_row_invalidates_cache(child, table, kind):
     now, answers = int(time.time()), get_subscriber_cache(child, child.tables.access_tables)
     keys = [kind(user, b"example.com").cache_key for user in (b"Alice", b"bob")]
     for key in keys:
-        answers.store_result(key, FOUND, b"", now)
+        answers.store_result(key, RESULT_FOUND, b"", now)
     rest = ["Example.com", *(["sales"] if table == "uri" else [])]
     changes = {table: [["carol", *rest], ["Alice", *rest]]}
     RowCacheInvalidator(child, None).on_rows_changed(changes)  # type: ignore[arg-type]

@@ -27,7 +27,7 @@ from proxy.dialog.record import dialog_key
 from proxy.dialog.rows import dialog_row
 from proxy.dialog.states import DialogState
 from proxy.dialog.tracker import DialogTracker
-from proxy.features.auth.result_cache import FOUND
+from proxy.features.auth.result_cache import RESULT_FOUND
 from proxy.features.auth.user_queries import subscriber_cache_key
 from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
 from proxy.limits import counters as ids
@@ -86,8 +86,8 @@ from workers.storage.mirror import record_version_for_time
 from workers.storage.policy_sql import PolicySqlSession
 from workers.storage.policy_sql_pool import PolicySqlJob
 from workers.storage.process import (
-    IDLE_S,
-    REDELIVERY_S,
+    MAX_IDLE_SLEEP_S,
+    RESULT_REDELIVERY_S,
     RETRY_S,
     StorageProcess,
 )
@@ -578,7 +578,7 @@ def test_queued_query_expires_with_policy_timeout(storage, monkeypatch):
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 @pytest.mark.parametrize("is_second_start", [False, True])
 def test_recreated_dialog_table_is_refilled(storage, monkeypatch, lines, is_second_start):
-    monkeypatch.setattr(dialog_mirror, "RETRY_S", 0.0)
+    monkeypatch.setattr(dialog_mirror, "BAD_SCHEMA_RETRY_S", 0.0)
     storage.play()
     storage.call(1), storage.play(1)
     storage.execute("DROP TABLE dialog")
@@ -600,7 +600,7 @@ def test_recreated_dialog_table_is_refilled(storage, monkeypatch, lines, is_seco
 
 @pytest.mark.parametrize("settings", [{"calls": "realtime"}])
 def test_unusable_dialog_table_is_skipped_until_restore_command(storage, monkeypatch):
-    monkeypatch.setattr(dialog_mirror, "RETRY_S", inf)
+    monkeypatch.setattr(dialog_mirror, "BAD_SCHEMA_RETRY_S", inf)
     storage.execute("ALTER TABLE dialog RENAME TO gone")
     storage.call(), storage.play(1)
     storage.execute("ALTER TABLE gone RENAME TO dialog")
@@ -651,7 +651,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     assert [decode_result_part(data[1:]).rows[0][0].decode() for data in came] == [*names]
     assert (child.tables.slots.counter_total(ids.STORAGE_QUESTIONS), answers.table.count) == (6, 0)
     storage.ask(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
-    assert {answers.get_result(key).state for key in keys} == {FOUND}
+    assert {answers.get_result(key).state for key in keys} == {RESULT_FOUND}
 
 
 def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
@@ -1329,7 +1329,11 @@ def test_process_polls_even_without_wakeups(storage):
     storage.play(1)
     away_s = process.poll_timeout_s()
     process.query_handler.deliveries.pending.append((0.0, 0, 0, b""))
-    assert (idle_s, away_s, process.poll_timeout_s()) == (process.idle_s, RETRY_S, REDELIVERY_S)
+    assert (idle_s, away_s, process.poll_timeout_s()) == (
+        process.idle_s,
+        RETRY_S,
+        RESULT_REDELIVERY_S,
+    )
 
 
 @pytest.mark.parametrize("settings", [{"mode": "sql-only", "auth": True}])
@@ -1521,16 +1525,17 @@ def test_tombstones_stay_until_all_databases_have_them_or_expiry(storage, monkey
     longest = storage.child.config.max_registration_seconds
     for number, store in enumerate(stores.stores):
         for each in store.mirrors:
-            each.complete_at = now - 500 * number
+            each.written_until_time = now - 500 * number
     for later in (0, longest):
         settled_at = stores.tombstone_cutoffs(now + later)
         found.append([settled_at[str(table)] for table in (LOCATION, DIALOGS)])
     told = record_version_for_time(now - IN_FLIGHT_MARGIN_S)
     monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)
     storage.register("a"), storage.register("b")
-    stores.queued_until = 0
+    stores.changes_queued_until = 0
     read = [
-        (storage.process.read_change_ring(storage.now), stores.queued_until > 0) for _ in range(3)
+        (storage.process.read_change_ring(storage.now), stores.changes_queued_until > 0)
+        for _ in range(3)
     ]
     assert read == [(1, False), (1, False), (0, True)], "nobody says so while there is more"
     assert found == [
@@ -1613,7 +1618,7 @@ def test_shutdown_waits_for_workers_and_writes_shutdown_marker(
     poll = SimpleNamespace(register=lambda fd, _: watched.append(fd), poll=sleep)
     monkeypatch.setattr(select, "poll", lambda: poll)
     assert storage.process.serve() == 0
-    assert slept == [(0, False), (1_000 * IDLE_S, child.config.storage.mode == THROUGH)]
+    assert slept == [(0, False), (1_000 * MAX_IDLE_SLEEP_S, child.config.storage.mode == THROUGH)]
     phones = {"before", "a"}
     second = phones if child.config.storage.policy == "parallel" else set()
     assert [storage.users(database=number) for number in (0, 1)] == [phones, second]

@@ -59,7 +59,7 @@ class Machine:
 
     def kill(self, pid: int, number: int) -> None:
         self.sent.append((pid, number))
-        if number == signal.SIGKILL or (not self.deaf and number != signals.TRACE):
+        if number == signal.SIGKILL or (not self.deaf and number != signals.DUMP_STACK):
             self.end(pid, None, number)
 
     def restore_normal_priority(self, pid: int) -> None:
@@ -266,7 +266,7 @@ class System:
 
     @property
     def stage(self) -> SupervisorStage:
-        return self.supervisor.life.stage
+        return self.supervisor.lifecycle.stage
 
     def live(self) -> None:
         """Simulate what all children do between two waits of the supervisor."""

@@ -166,7 +166,7 @@ def test_old_workers_keep_reading_addresses_that_new_ones_lack(system):
 
     def first_ones_end() -> None:
         system.generations.start_generation(
-            "a reload", 1, (Endpoint("127.0.0.8", 5060),), hold=True
+            "a reload", 1, (Endpoint("127.0.0.8", 5060),), hold_handover=True
         )
         system.calls |= {0: 0, 1: 0}
 
@@ -184,7 +184,7 @@ def test_call_at_old_worker_may_ring_until_timer_c(system):
 
 def test_new_generation_is_not_ready_while_a_worker_is_dead(system):
     generations = system.generations
-    generations.start_generation("a reload", 2, (OTHER,), hold=True)
+    generations.start_generation("a reload", 2, (OTHER,), hold_handover=True)
     system.live()
     generations.tick(1e6)
     assert generations.is_new_generation_ready, "and are not given up for waiting"
@@ -327,7 +327,7 @@ class Scarce:
     def __init__(self, system: System, fails: int) -> None:
         self.left = fails
         held = system.property
-        held.tables.places = system.generations._places = self.guarded(system.places)
+        held.tables.places = system.generations._worker_table = self.guarded(system.places)
         held.tables.shards = self.guarded(held.tables.shards)
         for name in (
             "allocate_for_workers",

@@ -116,7 +116,7 @@ class Life(System):
         held.service_manager._notify = lambda text, _=(): self.note(
             "tell", text.partition("\nMONO")[0]
         )
-        held.tables.places = self.generations._places = Noted(self.places, PLACES, self.note)
+        held.tables.places = self.generations._worker_table = Noted(self.places, PLACES, self.note)
         held.tables.shards = Noted(held.tables.shards, ("distribute_shards",), self.note)
         held.log_output.forward_child_lines = lambda: self.note("pass on the log")
         held.tables.slots = Noted(rows, ("release_row",), self.note)
@@ -190,7 +190,11 @@ class Life(System):
             self.lines.append(f"{self.machine.clock - 100:.2f}  {'; '.join(self.turn)}")
             self.turn.clear()
         for slot in self.slots:  # children that were asked to stop do so
-            if slot.pid and slot.ends_by is not None and slot.generation not in self.lingering:
+            if (
+                slot.pid
+                and slot.exit_deadline is not None
+                and slot.generation not in self.lingering
+            ):
                 os.eventfd_read(slot.stop_fd)  # fails unless the child was notified
                 self.machine.end(slot.pid, ExitCode.OK)
         super().live()
@@ -316,7 +320,7 @@ class Life(System):
         lineage, config, life = (
             self.property.program_history,
             self.property.config,
-            self.supervisor.life,
+            self.supervisor.lifecycle,
         )
         lineage.program_count, lineage.received_state = (
             2,

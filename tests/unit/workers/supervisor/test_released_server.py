@@ -69,7 +69,9 @@ def test_upgrade_adopts_all_tables_and_children(running):
     assert tables.dialogs.count_early_and_active() == (0, 1)
     assert tables.slots.counter_total(counters.REGISTRAR_ACCEPTED_REGS) == 3
     assert (
-        tables.slots.counter_total(measures.RECEIVED_METHOD + measures.METHODS.index("REGISTER"))
+        tables.slots.counter_total(
+            measures.RECEIVED_BY_METHOD_COLUMN + measures.METHODS.index("REGISTER")
+        )
         == 3
     )
     assert tables.slots.column_count >= measures.TOTAL_COLUMNS
@@ -80,7 +82,7 @@ def test_upgrade_adopts_all_tables_and_children(running):
 def test_rollback_state_uses_format_of_released_version(running):
     config = running.config
     resources, family = take_over(running, config, child_specs(config))
-    now = build_upgrade_state(resources, family, reload_asked=False)
+    now = build_upgrade_state(resources, family, is_reload_pending=False)
     back = json.loads(build_rollback_state(now, running.state, "why").model_dump_json())
     form = running.form
     assert form.keys() <= back.keys()
@@ -97,7 +99,9 @@ def test_rollback_state_uses_format_of_released_version(running):
 def test_released_version_can_take_over_again(running):
     """The released version refuses if the state names a counter that it lacks."""
     config = running.config
-    now = build_upgrade_state(*take_over(running, config, child_specs(config)), reload_asked=True)
+    now = build_upgrade_state(
+        *take_over(running, config, child_specs(config)), is_reload_pending=True
+    )
     assert now.reload_asked
     assert now.counters == tuple(running.form["counters"][: len(now.counters)])
 
@@ -122,7 +126,7 @@ def test_upgrade_creates_what_released_version_lacks(running, monkeypatch):
         "further.state",
         "processes-2.table",
     }
-    now = build_upgrade_state(resources, family, reload_asked=False)
+    now = build_upgrade_state(resources, family, is_reload_pending=False)
     assert "further.state" in now.files
     assert "further" in {child.role for child in now.children}
     back = build_rollback_state(now, running.state, "why")
@@ -135,7 +139,7 @@ def test_policy_tables_are_created_by_upgrade_and_inherited(running):
     config = running.config.model_copy(update={"tables": tables})
     resources, family = take_over(running, config, child_specs(config))
     assert resources.tables.scripts["notes"].commit(b"notes\0alice", 0, b"away", 2**60, 1)
-    now = build_upgrade_state(resources, family, reload_asked=False)
+    now = build_upgrade_state(resources, family, is_reload_pending=False)
     assert "table-notes.table" in now.files
     again = inherit_tables(now.files, SharedFileOpenContext(running.folder, config, resources.log))
     assert again.scripts["notes"].read(b"notes\0alice") == b"away"

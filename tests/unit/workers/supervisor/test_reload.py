@@ -17,7 +17,7 @@ from tests.support.workers.reload_supervisor import CODE, NEW, NEW_CODE, OLD, Pr
 from workers.runtime.child import ExitCode
 from workers.runtime.log_levels import LEVELS
 from workers.runtime.reload_outcome import ReloadOutcome
-from workers.runtime.revision import AREA_BYTES, ConfigRevision, ConfigRevisionBoard
+from workers.runtime.revision import SHARED_MEMORY_BYTES, ConfigRevision, ConfigRevisionBoard
 from workers.settings.file import load_config
 from workers.settings.policy_script import compile_script
 from workers.settings.reloadable import (
@@ -38,7 +38,7 @@ from workers.supervisor.reload import (
 from workers.supervisor.resources import SupervisorResources
 from workers.supervisor.slots import FOREVER, ProcessExit
 from workers.supervisor.upgrade import LiveUpgradeProcedure
-from workers.supervisor.validation import MAX_OUTPUT_BYTES, NO_MEMORY, run_validation
+from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, run_validation
 
 
 def test_supervisor_applies_new_revision(child):
@@ -241,7 +241,7 @@ def test_offer_after_rejected_one_gets_new_number():
         ),
         (ExitCode.CONFIG_ERROR, b"", ["validation failed: exit status 4 (config error)"]),
         (ExitCode.CRASHED, b"", ["validation failed: exit status 1 (crashed)"]),
-        (NO_MEMORY, b"", ["not enough memory to validate the configuration"]),
+        (EXIT_OUT_OF_MEMORY, b"", ["not enough memory to validate the configuration"]),
     ],
 )
 def test_failed_trial_is_logged(status, said, reasons):
@@ -293,7 +293,7 @@ def test_reload_command_receives_first_errors():
 @pytest.mark.parametrize(
     ("error", "status", "said"),
     [
-        (MemoryError(), NO_MEMORY, ""),
+        (MemoryError(), EXIT_OUT_OF_MEMORY, ""),
         (SystemError("?"), ExitCode.CONFIG_ERROR, "SystemError('?') during validation."),
         (SystemExit(0), ExitCode.CONFIG_ERROR, "SystemExit(0) during validation."),
         (ConfigError(["x.toml:3: no\n."]), ExitCode.CONFIG_ERROR, "x.toml:3: no ."),
@@ -448,7 +448,7 @@ def test_running_policy_may_keep_its_lint_errors_but_gain_none(pipe, more, slips
 
 def test_oversized_policy_gives_readable_error():
     board = ConfigRevisionBoard()
-    room = AREA_BYTES - len(ConfigRevision(NEW, b"").to_bytes()) - 100
+    room = SHARED_MEMORY_BYTES - len(ConfigRevision(NEW, b"").to_bytes()) - 100
     with pytest.raises(ConfigError, match="too large"):
         board.store_revision(ConfigRevision(NEW, bytes(room)))
     board.store_revision(ConfigRevision(NEW, bytes(room - 2_000)))

@@ -133,7 +133,7 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(held, asked):
         ("set_process_title", "udp worker 2", held.config.path),
         ("signals.init_child_signals",),
         ("faulthandler.enable",),
-        ("faulthandler.register", signals.TRACE),
+        ("faulthandler.register", signals.DUMP_STACK),
         ("priority.restore_priority", 3),
     ]
     for fd in (ready, *group.fds[1:]):
@@ -238,7 +238,9 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
         config, LogOutput.open(config), manager, {fd_store_name(kept.endpoint): kept.fds}
     )
     assert (held.socket_groups[kept.endpoint].fds[:1], held.service_manager) == (kept.fds, manager)
-    state = build_upgrade_state(held, create_initial_slots(SPECS, listen.udp), reload_asked=True)
+    state = build_upgrade_state(
+        held, create_initial_slots(SPECS, listen.udp), is_reload_pending=True
+    )
     taken = adopt_inherited_resources(config, state, SystemdNotifier(), tmp_path)
     assert [
         (each.lookups_mailbox, each.clusterer_mailbox, each.stream_tables) for each in (held, taken)
@@ -276,7 +278,7 @@ def test_upgrade_state_preserves_generations_and_children(held):
         slot.pid, slot.stop_fd, slot.image, slot.leaving = 100 + n, 50 + n, n, slot in old.slots
         slot.started_at, slot.up_at, slot.heartbeat_at, slot.respawn_at = n, n + 1, n + 2, n + 3
         slot.failures.extend([1.5, n])
-    text = build_upgrade_state(held, family, reload_asked=False).model_dump_json()
+    text = build_upgrade_state(held, family, is_reload_pending=False).model_dump_json()
     assert adopt_inherited_children(UpgradeState.model_validate_json(text), SPECS) == family
     held.close_unused_sockets(set())
 
@@ -287,11 +289,11 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
     held.program_history.resolved_command = held.program_history.command.model_copy(
         update={"path": "/opt/1"}
     )
-    held.revision_board.offer_revision(), held.revision_board.commit_or_withdraw(holds=True)
+    held.revision_board.offer_revision(), held.revision_board.commit_or_withdraw(should_commit=True)
     held.revision_board.set_active_revision(family.slots[1].row, 1)
     held.allocate_for_workers([Endpoint("127.0.0.2", free_port())], [3])
     held.lookups_mailbox.put(b"a question"), held.clusterer_mailbox.put(b"an order")
-    state = build_upgrade_state(held, family, reload_asked=False)
+    state = build_upgrade_state(held, family, is_reload_pending=False)
     assert (state.command, state.before.command) == (
         held.program_history.command,
         held.program_history.resolved_command,
@@ -319,7 +321,7 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
     assert is_same_policy_bytecode(
         taken.policy_bytecode, compile_script(held.config.routing.script)
     )
-    now = build_upgrade_state(taken, family, reload_asked=False)
+    now = build_upgrade_state(taken, family, is_reload_pending=False)
     assert (now.before, now.backlog) == (state.before, state.backlog)
     assert (taken.program_history.program_count, now.image, now.pid, now.failed) == (
         2,

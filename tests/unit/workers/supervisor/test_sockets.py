@@ -30,7 +30,7 @@ from workers.runtime.child import ChildSpec
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
 from workers.supervisor import steering
-from workers.supervisor.resources import SupervisorResources, _predecessors
+from workers.supervisor.resources import SupervisorResources, _map_listeners_to_old_workers
 from workers.supervisor.slots import ChildSlot, WorkerGeneration, WorkerGenerationState
 from workers.supervisor.sockets import (
     ReuseportSocketGroup,
@@ -49,16 +49,16 @@ from workers.system.kernel_sockets import (
     format_proc_net_address,
 )
 from workers.system.stream_listeners import (
-    KEEP_COUNT,
-    KEEP_IDLE_S,
-    KEEP_INTERVAL_S,
+    TCP_KEEPALIVE_IDLE_S,
+    TCP_KEEPALIVE_INTERVAL_S,
+    TCP_KEEPALIVE_PROBES,
     USER_TIMEOUT_MS,
     StreamListener,
     open_listening_socket,
     open_stream_listeners,
 )
 from workers.testing.fake_worker import RecordingLog
-from workers.udp.overload import CALM_S, OverloadLogger
+from workers.udp.overload import OVERLOAD_END_DELAY_S, OverloadLogger
 from workers.udp.socket_filter import (
     LoadSheddingSocketFilter,
     attach_socket_filter,
@@ -138,7 +138,7 @@ def test_each_worker_reads_own_and_neighbour_sockets():
     generation = WorkerGeneration(1, (one, two), slots, WorkerGenerationState.SERVING)
     held: Any = SimpleNamespace(socket_groups=groups)
     found = [
-        [SupervisorResources._sockets(held, each, generation, n) for n in (0, 1, 2)]
+        [SupervisorResources._worker_socket_fds(held, each, generation, n) for n in (0, 1, 2)]
         for each in slots
     ]
     even, odd = [[10, 12], [20]], [[11, 13], [21]]
@@ -149,10 +149,10 @@ def test_listeners_are_mapped_to_predecessor_numbers():
     one, two, three = (Endpoint(f"127.0.0.{n}", 5060) for n in (1, 2, 3))
     older = WorkerGeneration(1, (one, two), [worker_of(1, 0)], WorkerGenerationState.DRAINING)
     newer = WorkerGeneration(2, (two, three), [worker_of(2, 0)], WorkerGenerationState.SERVING)
-    assert _predecessors(newer, [older, newer]) == {2: (1, -1)}
-    assert _predecessors(older, [older, newer]) == {}
+    assert _map_listeners_to_old_workers(newer, [older, newer]) == {2: (1, -1)}
+    assert _map_listeners_to_old_workers(older, [older, newer]) == {}
     third = WorkerGeneration(3, (three,), [worker_of(3, 0)], WorkerGenerationState.PREPARING)
-    assert _predecessors(third, [older, newer, third]) == {2: (-1,), 4: (1,)}
+    assert _map_listeners_to_old_workers(third, [older, newer, third]) == {2: (-1,), 4: (1,)}
 
 
 def test_wake_all_signals_shared_and_worker_eventfds():
@@ -600,13 +600,13 @@ def test_overload_start_and_end_are_logged_once(log, lines):
     shedder: Any = SimpleNamespace(pressure=0.0, delay=0.2496)
     counters: Any = SimpleNamespace(add=lambda column, n: counted.append((column, n)))
     watch = OverloadLogger(shedder, counters, log)
-    for shedder.pressure in (0.0, 0.4, 0.0, 0.6, *[0.0] * (CALM_S + 3)):
+    for shedder.pressure in (0.0, 0.4, 0.0, 0.6, *[0.0] * (OVERLOAD_END_DELAY_S + 3)):
         watch.tick()
     begun, over = lines
     assert "overloaded delay_ms=250 turned_away=40%" in begun
     assert "overload ended seconds=3" in over
     assert counted == [(OVERLOADS, 1)]
-    for shedder.pressure in (0.4, *[0.0] * CALM_S):
+    for shedder.pressure in (0.4, *[0.0] * OVERLOAD_END_DELAY_S):
         assert "overload ended seconds=1" not in lines[-1]
         watch.tick()
     assert "overload ended seconds=1" in lines[-1]
@@ -616,9 +616,9 @@ def test_connections_use_tcp_keepalive_to_detect_dead_peers():
     """Accepted connections inherit the listener's options."""
     wanted = {
         socket.TCP_NODELAY: 1,
-        socket.TCP_KEEPIDLE: KEEP_IDLE_S,
-        socket.TCP_KEEPINTVL: KEEP_INTERVAL_S,
-        socket.TCP_KEEPCNT: KEEP_COUNT,
+        socket.TCP_KEEPIDLE: TCP_KEEPALIVE_IDLE_S,
+        socket.TCP_KEEPINTVL: TCP_KEEPALIVE_INTERVAL_S,
+        socket.TCP_KEEPCNT: TCP_KEEPALIVE_PROBES,
         socket.TCP_USER_TIMEOUT: USER_TIMEOUT_MS,
     }
     with open_listening_socket(TCP, Endpoint("127.0.0.1", 0)) as listener:

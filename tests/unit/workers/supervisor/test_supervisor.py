@@ -14,7 +14,12 @@ from workers.runtime.child import ChildSpec, ExitCode
 from workers.runtime.log_levels import FIRST_WORKER_ROW as FIRST_ROW
 from workers.supervisor import signals
 from workers.supervisor.generations import create_initial_slots
-from workers.supervisor.process import ERROR_PAUSE_S, FLUSH_S, MAX_FAILED_ITERATIONS, Supervisor
+from workers.supervisor.process import (
+    ERROR_PAUSE_S,
+    LOG_FLUSH_INTERVAL_S,
+    MAX_FAILED_ITERATIONS,
+    Supervisor,
+)
 from workers.supervisor.slots import ChildProcesses, ProcessExit
 
 
@@ -118,7 +123,7 @@ def test_stopping_writes_every_stop_fd(world):
 
 def test_retired_child_is_not_replaced_during_shutdown(world):
     def leave() -> None:
-        world.supervisor.slots[1].ends_by = 1e9
+        world.supervisor.slots[1].exit_deadline = 1e9
         world.machine.end(world.pids[1], ExitCode.OK)
 
     world.machine.script = [world.all_up, world.term, leave, world.all_end]
@@ -128,7 +133,7 @@ def test_retired_child_is_not_replaced_during_shutdown(world):
 
 def test_replacement_of_retired_child_is_left_alone_while_calls_drain(system):
     def ask() -> None:
-        system.supervisor.slots[0].ends_by = system.machine.clock + 1.0
+        system.supervisor.slots[0].exit_deadline = system.machine.clock + 1.0
 
     system.calls = {0: 1}
     assert system.run(ask, system.send(signal.SIGTERM)) == 0
@@ -295,7 +300,7 @@ def test_error_closing_tables_does_not_prevent_exit(world):
 
 
 @pytest.mark.parametrize(
-    ("setting", "number"), [("slow_seconds", signals.TRACE), ("hang_seconds", signal.SIGABRT)]
+    ("setting", "number"), [("slow_seconds", signals.DUMP_STACK), ("hang_seconds", signal.SIGABRT)]
 )
 def test_slow_and_hang_timeouts_follow_settings(world, setting, number):
     settings, sent = world.property.config.workers, []
@@ -328,12 +333,12 @@ def test_slot_awaiting_restart_is_not_checked_for_hangs(world):
 def test_pending_log_lines_are_flushed_soon(world):
     sink = world.property.log_output.sink
     sink.has_backlog, sink.flush = True, lambda: setattr(sink, "has_backlog", False)
-    assert 0.0 < world.supervisor._timeout() <= FLUSH_S
+    assert 0.0 < world.supervisor._seconds_to_next_deadline() <= LOG_FLUSH_INTERVAL_S
     assert (world.run(), sink.has_backlog) == (0, False)
 
 
 def test_failed_iteration_is_followed_by_a_pause(world):
     world.supervisor.slots[0].respawn_at = 0.0
-    assert world.supervisor._timeout() == 0.0
+    assert world.supervisor._seconds_to_next_deadline() == 0.0
     world.supervisor._on_iteration_error(ValueError())
-    assert world.supervisor._timeout() == ERROR_PAUSE_S
+    assert world.supervisor._seconds_to_next_deadline() == ERROR_PAUSE_S

@@ -16,7 +16,7 @@ from tests.support.workers.child_fixtures import without_root_privileges
 from tests.support.workers.sockets import free_port, is_open
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
-from workers.supervisor.resources import SupervisorResources, _open_groups
+from workers.supervisor.resources import SupervisorResources, _open_socket_groups
 from workers.supervisor.sockets import ReuseportSocketGroup
 from workers.supervisor.systemd import MAX_FDS_PER_MESSAGE, SystemdNotifier, take_systemd_fds
 
@@ -145,7 +145,7 @@ def test_descriptors_passed_to_another_pid_are_ignored():
 def test_passed_descriptors_are_grouped_by_name(listener, monkeypatch):
     first = max(map(int, os.listdir("/proc/self/fd"))) + 1
     fds = [os.dup2(listener.fileno(), first + number) for number in range(4)]
-    monkeypatch.setattr("workers.supervisor.systemd.FIRST_FD", first)
+    monkeypatch.setattr("workers.supervisor.systemd.SD_LISTEN_FDS_START", first)
     given = {"LISTEN_PID": str(os.getpid()), "LISTEN_FDS": "4", "LISTEN_FDNAMES": "a:b:a"}
     assert take_systemd_fds({**given, "LISTEN_FDS": ""}) == {}
     assert take_systemd_fds(given) == {"a": [first, first + 2], "b": [first + 1], "": [first + 3]}
@@ -159,7 +159,7 @@ def test_nonlocal_address_and_small_receive_buffer_are_logged(log, lines):
     addresses = [f"{host}:{free_port()}" for host in ("127.0.0.1", "192.0.2.77")]
     config = Config.model_validate({"listen": {"udp": addresses, "receive_buffer": most + 8}})
     with without_root_privileges():
-        groups = _open_groups(config, log, {})
+        groups = _open_socket_groups(config, log, {})
     for endpoint in config.listen.udp:
         groups[endpoint].close()
     remedy = f'remedy="sysctl -w net.core.rmem_max={most + 8}"'
@@ -173,7 +173,7 @@ def test_kept_sockets_of_another_address_are_closed(log, lines):
     listen = {"udp": [f"127.0.0.1:{free_port()}"], "receive_buffer": 65_536}
     fds = [os.eventfd(0) for _ in range(3)]
     kept = {"a": fds[:2], "b": fds[2:]}
-    (group,) = _open_groups(Config.model_validate({"listen": listen}), log, kept).values()
+    (group,) = _open_socket_groups(Config.model_validate({"listen": listen}), log, kept).values()
     assert (any(map(is_open, fds)), lines) == (False, [])
     for fd in group.fds:
         os.close(fd)

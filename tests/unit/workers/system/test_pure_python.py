@@ -9,7 +9,7 @@ import pytest
 
 from workers.system import pure_python
 from workers.system.pure_python import (
-    PURE,
+    PURE_PYTHON_ENV_VAR,
     ROOT,
     SourceOnlyFinder,
     select_compiled_or_source,
@@ -29,8 +29,8 @@ def test_finder_finds_only_project_source_modules():
 def test_plain_sources_are_used_only_until_all_is_compiled(is_compiled, monkeypatch):
     monkeypatch.setattr(pure_python, "is_compiled", lambda: is_compiled)
     monkeypatch.setattr(sys, "meta_path", [None])
-    monkeypatch.setenv(PURE, "1")
+    monkeypatch.setenv(PURE_PYTHON_ENV_VAR, "1")
     select_compiled_or_source(), unset_pure_python_env_var()
-    found = isinstance(sys.meta_path[0], SourceOnlyFinder), PURE in os.environ
+    found = isinstance(sys.meta_path[0], SourceOnlyFinder), PURE_PYTHON_ENV_VAR in os.environ
     monkeypatch.undo()
     assert found == (not is_compiled, not is_compiled)

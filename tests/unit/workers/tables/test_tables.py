@@ -26,7 +26,7 @@ from proxy.shm import table_ids
 from proxy.shm.change_reader import ChangeReader
 from proxy.shm.continuity import complete_since_ms
 from proxy.shm.inbox import Inbox
-from proxy.shm.nonce_table import ACCEPTED, FORGOTTEN
+from proxy.shm.nonce_table import ACCEPTED, NONCE_TOO_OLD
 from proxy.shm.process_table import ProcessTable
 from proxy.versions.hlc import HybridClock
 from workers.settings.cluster import ClusterSettings
@@ -371,7 +371,7 @@ def test_nonce_older_than_new_table_file_is_rejected(config, log):
     tables = open_shared_tables(Config.model_validate(kept | given), log)
     now_ms = wall_ms() + 1
     used = [tables.nonces.record_use(at, at, 1, 1, now_ms // 1_000) for at in (before_ms, now_ms)]
-    assert used == [FORGOTTEN, ACCEPTED]
+    assert used == [NONCE_TOO_OLD, ACCEPTED]
     tables.close(clean=True)
 
 

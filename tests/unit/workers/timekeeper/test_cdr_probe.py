@@ -8,7 +8,7 @@ import os
 from proxy.limits.counters import CDR_FAILURES, CDR_WRITTEN
 from proxy.shm.node_conditions import CDR_FILE_ERRNO, read_condition
 from tests.support.workers.child_fixtures import without_root_privileges
-from workers.timekeeper.cdr_probe import FAILURE_MEMORY_S, CdrFileProbe, predict_write_error
+from workers.timekeeper.cdr_probe import WRITE_FAILURE_HOLD_S, CdrFileProbe, predict_write_error
 
 
 def test_write_errors_are_predicted_without_creating_the_file(tmp_path, monkeypatch):
@@ -34,5 +34,5 @@ def test_failed_write_counts_until_one_succeeds_or_it_is_forgotten(child):
         probe.tick(now)
         seen.append(read_condition(child.tables.runs, CDR_FILE_ERRNO))
     assert seen == [0, errno.EIO, errno.EIO, 0, errno.EIO]
-    probe.tick(4 + FAILURE_MEMORY_S)
+    probe.tick(4 + WRITE_FAILURE_HOLD_S)
     assert read_condition(child.tables.runs, CDR_FILE_ERRNO) == 0

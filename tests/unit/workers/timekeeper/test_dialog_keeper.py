@@ -26,7 +26,7 @@ from proxy.shm.history import HistoryEvent
 from proxy.shm.history_codec import split_events
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import DIALOGS
-from proxy.storage.status import REMOVALS_WRITTEN_KEY
+from proxy.storage.status import PERSISTED_REMOVALS_KEY
 from proxy.versions.hlc import HybridClock
 from tests.support.calls.call_messages import invite, response
 from tests.support.shm.processes import run
@@ -109,7 +109,9 @@ def node(child: ChildProcessContext) -> Node:
 
 
 def test_ended_calls_get_cdr_and_are_then_removed(node, lines, monkeypatch):
-    monkeypatch.setattr("workers.timekeeper.sweep_schedule.BUCKETS", 1)  # as in a large table
+    monkeypatch.setattr(
+        "workers.timekeeper.sweep_schedule.BUCKETS_PER_CHUNK", 1
+    )  # as in a large table
     synced: list[tuple[int, int]] = []  # file size and dialog count at each sync
     monkeypatch.setattr(
         os, "fdatasync", lambda fd: synced.append((os.fstat(fd).st_size, node.table.count))
@@ -141,7 +143,7 @@ def test_cdr_written_by_crashed_timekeeper_is_not_repeated(node):
     # OpenSIPS dialog IDs have another format
     adopted = replace(first.record(), dialog_id_number=OPENSIPS_DID_BIT | 7)
     line = format_cdr(adopted.key, encode(adopted), ())
-    assert all(node.keeper._lifetimes._write(file, [line]) for _ in range(2))
+    assert all(node.keeper._expiry_sweep._write_cdrs(file, [line]) for _ in range(2))
     assert read_last_cdr_dialog_ids(file.path)[2:] == [adopted.unique_did]
 
 
@@ -170,7 +172,7 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
     child.tables.cluster = SharedClusterState.create(None, 7)
     node, done = Node(child), Counter()
     node.call()
-    node.keeper._lifetimes = SimpleNamespace(
+    node.keeper._expiry_sweep = SimpleNamespace(
         **dict.fromkeys(("tombstone_cursor", "member_cursor"), 1),
         is_table_nearly_full=is_crowded,
         process_due_dialogs=int,
@@ -180,14 +182,14 @@ def test_long_sweeps_run_in_batches_and_faster_when_table_is_full(
     for second, wanted in enumerate(zip(graves, (10, 1), strict=True), 1):
         done.clear(), pauses.clear(), node.tick(second)
         assert ((done["graves"], done["members"]), len(pauses) > sum(wanted)) == (wanted, True)
-    node.keeper._lifetimes.tombstone_cursor = node.keeper._lifetimes.member_cursor = 0
+    node.keeper._expiry_sweep.tombstone_cursor = node.keeper._expiry_sweep.member_cursor = 0
     node.call(3), done.clear(), node.tick(3)
     assert done == {"graves": 1, "members": 1}, "a walk that has ended does not begin again"
 
 
 def test_cdr_is_not_written_for_concurrently_changed_call(node):
     """A late 2xx may revive the call."""
-    dialog, lifetimes = node.ended(), node.keeper._lifetimes
+    dialog, lifetimes = node.ended(), node.keeper._expiry_sweep
     lifetimes.tracker.store.set_time((NOW + 5) * 1_000)
     lifetimes.on_ended_dialog_due(lifetimes.tracker.get_dialog(dialog.key))
     assert dialog.set_variable(b"price", b"3")
@@ -359,6 +361,6 @@ def test_tombstone_is_removed_once_all_nodes_and_database_have_it(child, tmp_pat
     assert node.tick(5) == 1
     for seconds, (nodes, database) in enumerate([(late, 0), (0, late), (late, late)], 6):
         page.set_expiry_cutoffs(*((nodes, 0) if mode == "realtime" else (0, nodes)), 0)
-        child.tables.storage.write(orjson.dumps({REMOVALS_WRITTEN_KEY: {str(DIALOGS): database}}))
+        child.tables.storage.write(orjson.dumps({PERSISTED_REMOVALS_KEY: {str(DIALOGS): database}}))
         left.append(node.tick(seconds))
     assert left == [1, 1, 0]

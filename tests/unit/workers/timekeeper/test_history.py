@@ -380,7 +380,7 @@ def test_zero_history_hours_disables_history(child):
     keeper = EventHistoryWriter(child)
     child.log.add_to_history(CALL), child.log.add_to_history(CALL._replace(code=503, times=3))
     keeper.tick(0.0, NOW * 1_000)
-    assert keeper.day.failures == 3
+    assert keeper.daily_metrics.failures == 3
     assert [since for since, *_ in load_metric_samples(path.with_name(DAILY_STATS_FILE))] == [NOW]
     assert not path.exists()
     with pytest.raises(CommandError, match="history_hours is 0"):

@@ -25,7 +25,11 @@ from proxy.shm.gateway_table import (
 )
 from tests.support.workers.changed_settings import with_setting
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.gateways import Groups, build_gateway_set_definitions, gateway_account_fields
+from workers.runtime.gateways import (
+    GatewaySetsByName,
+    build_gateway_set_definitions,
+    gateway_account_fields,
+)
 from workers.settings.gateways import GatewaySetSettings
 from workers.timekeeper import registrations
 from workers.timekeeper.registrations import OutboundRegisterScheduler
@@ -34,7 +38,7 @@ WALL = 1_700_000_000
 NORTH = {"uri": "sip:192.0.2.50", "username": "us", "password": "x", "register_seconds": 300}
 
 
-def described(**member: object) -> Groups:
+def described(**member: object) -> GatewaySetsByName:
     members = {"north": NORTH | member} if member != {"gone": True} else {}
     return build_gateway_set_definitions(
         {"trunk": GatewaySetSettings.model_validate({"members": members})}, {}
@@ -52,7 +56,9 @@ class Keeper:
         self.wall = WALL
         self.is_heard = True
 
-    def look(self, groups: Groups, seconds: int = 1, acts: bool = True) -> list[tuple[str, int]]:
+    def look(
+        self, groups: GatewaySetsByName, seconds: int = 1, acts: bool = True
+    ) -> list[tuple[str, int]]:
         """Advance time; return the AoR and expiry of each REGISTER that is then requested."""
         self.wall += seconds
         self.said.clear()

@@ -24,11 +24,11 @@ from proxy.shm import pipe_view
 from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.gateway_table import CHANGED_AT, DOWN
 from proxy.shm.history import EventKind, History
-from proxy.shm.layout import KIND_WORDS_AT
+from proxy.shm.layout import CUSTOM_HEADER_OFFSET
 from proxy.shm.pipes import ADMITTED, REJECTED
 from proxy.shm.script_records import ScriptRecordStore
 from proxy.shm.table_ids import LOCATION
-from proxy.storage.status import REMOVALS_WRITTEN_KEY
+from proxy.storage.status import PERSISTED_REMOVALS_KEY
 from proxy.versions.hlc import HybridClock
 from tests.support.workers.expiring_records import put
 from workers.runtime.child import ChildProcessContext
@@ -47,7 +47,7 @@ from workers.system.memory import FLOOD_TRANSACTIONS, MemoryTrimmer
 from workers.tables.runtime_dir import HISTORY_FILE
 from workers.timekeeper import process
 from workers.timekeeper.load import (
-    SAMPLE_S,
+    QUEUE_SAMPLE_INTERVAL_S,
     CpuTicks,
     ProcessCpuSampler,
     SystemLoadSampler,
@@ -76,7 +76,7 @@ def test_sweep_removes_only_expired_bindings(child):
 def test_large_sweep_sends_heartbeats(child, pauses, monkeypatch):
     for number in range(900):
         put(child, b"u%d@x" % number, NOW - 1)
-    monkeypatch.setattr("workers.timekeeper.sweep_schedule.BUCKETS", 16)
+    monkeypatch.setattr("workers.timekeeper.sweep_schedule.BUCKETS_PER_CHUNK", 16)
     rest = SweepSchedule(child, child.tables.location)
     assert [rest.is_sweep_needed(NOW - 2) for _ in range(2)] == [True, False]
     assert len(pauses) >= 900 // 16
@@ -99,7 +99,7 @@ def test_sweep_runs_once_a_second(child):
 
 def test_a_repair_is_counted_once(child):
     sweeper = TableSweeper(child)
-    child.tables.location.arena.add_u64(KIND_WORDS_AT + 16, 2)
+    child.tables.location.arena.add_u64(CUSTOM_HEADER_OFFSET + 16, 2)
     assert child.tables.location.recovered_lock_count == 2
     for second in (10.0, 11.0):
         sweeper.tick(second, NOW)
@@ -250,7 +250,7 @@ def test_a_tombstone_stays_until_the_database_and_every_node_have_it(child, monk
     sweeper, page = TableSweeper(child), child.tables.storage
     late = gone.version + 1
     for stored, known, left in ((gone.version, late, 1), (late, gone.version, 1), (late, late, 0)):
-        page.write(orjson.dumps({REMOVALS_WRITTEN_KEY: {str(LOCATION): stored}}))
+        page.write(orjson.dumps({PERSISTED_REMOVALS_KEY: {str(LOCATION): stored}}))
         nodes.set_expiry_cutoffs(known, 0, 5)
         sweeper.remove_expired_bindings(NOW)
         assert child.tables.location.count == left
@@ -419,7 +419,7 @@ def test_feedback_pipes_get_their_drop_rate(child):
 def test_load_is_measured_per_second(child, tmp_path, monkeypatch):
     """The feedback controller takes one step per second, although queues are polled more often."""
     steps: list[tuple[int, float]] = []
-    monkeypatch.setattr("workers.timekeeper.load.STAT", stat := tmp_path / "stat")
+    monkeypatch.setattr("workers.timekeeper.load.PROC_STAT_PATH", stat := tmp_path / "stat")
 
     class Noting(SystemLoadSampler):
         def update_feedback_pipes(self, load: float, now_ms: int) -> None:
@@ -432,7 +432,7 @@ def test_load_is_measured_per_second(child, tmp_path, monkeypatch):
         stat.write_text(f"cpu {busy} 0 0 {tenth - busy} 0")
         gauge.tick(tenth / 10)
     assert steps == [(10_000, 0.0), (11_000, 0.0), (12_000, 0.4), (13_000, 1.0)]
-    assert child.tables.pipes.arena.u64(pipe_view.at.LOAD) == 10_000
+    assert child.tables.pipes.arena.u64(pipe_view.at.CPU_LOAD_OFFSET) == 10_000
 
 
 @pytest.mark.parametrize("is_followed", [False, True])
@@ -447,7 +447,7 @@ def test_new_calls_are_polled_each_iteration_and_rest_each_second(child, monkeyp
     monkeypatch.setattr(process, "DialogMaintenance", lambda _child, _history: keeper)
     monkeypatch.setattr(process, "run_periodic_loop", turns)
     monkeypatch.setattr(time, "monotonic", lambda: clock[0])
-    often = [int(SAMPLE_S * 1_000)] * 4
+    often = [int(QUEUE_SAMPLE_INTERVAL_S * 1_000)] * 4
     assert process.run(child) == (often if is_followed else [500, 1_000, 250, 1_000])
     assert (len(followed), swept) == (4, [(101.0, NOW * 1_000), (102.0, NOW * 1_000)])
 

@@ -30,7 +30,7 @@ from workers.tables.shared_files import CHANGE_RING_UNITS, open_shared_tables
 from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.webhook import (
-    LATE_MS,
+    MAX_ANSWER_DETECTION_MS,
     MAX_OPEN_FAILURES,
     MAX_REJECTIONS_PER_TICK,
     REOPEN_DELAY_S,
@@ -229,8 +229,13 @@ def test_answered_call_is_reported_once_and_cdr_is_written(calls, node):
 @pytest.mark.parametrize(
     ("is_answered", "looked_ms", "wanted", "events"),
     [
-        (True, LATE_MS - 1, EVENTS, [("call_started", 0), ("call_ended", 500)]),
-        (True, LATE_MS, EVENTS, [("call_ended", 500)]),  # an earlier scan has reported its start
+        (True, MAX_ANSWER_DETECTION_MS - 1, EVENTS, [("call_started", 0), ("call_ended", 500)]),
+        (
+            True,
+            MAX_ANSWER_DETECTION_MS,
+            EVENTS,
+            [("call_ended", 500)],
+        ),  # an earlier scan has reported its start
         (True, 0, ("call_ended",), [("call_ended", 500)]),
         (True, 0, ("call_started",), [("call_started", 0)]),
         (False, 0, ("call_failed",), [("call_failed", 500)]),

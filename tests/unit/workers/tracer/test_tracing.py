@@ -35,7 +35,13 @@ from workers.runtime.internal_messages import InternalMessage
 from workers.settings.tracing import TraceSettings
 from workers.tables.runtime_dir import TRACED_MESSAGES_FILE
 from workers.tracer.collectors import MAX_BUFFERED_BYTES, RECONNECT_S, create_trace_collector
-from workers.tracer.process import BATCH, BATCH_INTERVAL_MS, IDLE_MS, TRACE_BITS, Tracer
+from workers.tracer.process import (
+    BATCH_INTERVAL_MS,
+    IDLE_SLEEP_MS,
+    MESSAGES_PER_BATCH,
+    TRACE_BIT_COUNT,
+    Tracer,
+)
 from workers.tracer.trace_store import TracedMessageRecorder
 from workers.udp.tap import TraceTap
 from workers.udp.tracing import TraceTapInstaller
@@ -239,7 +245,7 @@ def test_configured_trace_never_expires(child):
         world.tracer.run_iteration(0.0, 9_000_000), world.tracer.run_iteration(0.0, 9_000_000)
         assert [each.name for each in decode_traces(child.tables.traces.read())] == ["for ever"]
         assert child.tables.slots.counter_total(TRACE_DROPS) == 2
-        world.tap(SERVER).trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * BATCH)
+        world.tap(SERVER).trace_received([(0, PHONE.sockaddr, MOMENT_NS, BYE)] * MESSAGES_PER_BATCH)
         turns = [world.tracer.run_iteration(0.0, 9_000_000) for _ in range(2)]
         assert turns == [0, BATCH_INTERVAL_MS], "there may be more"
 
@@ -328,7 +334,10 @@ def test_disabled_trace_stays_disabled_after_tracer_crash(child, orders, reloads
     with World(child) as world:
         for order in orders:
             world.order(b'{"on":%b}' % order)
-    child.revision_board.offer_revision(), child.revision_board.commit_or_withdraw(holds=reloads)
+    (
+        child.revision_board.offer_revision(),
+        child.revision_board.commit_or_withdraw(should_commit=reloads),
+    )
     for _ in range(2):
         ConfigReloadFollower(child.revision_board, child.slot)  # as at the start of every process
         with World(child):
@@ -353,11 +362,11 @@ def test_a_new_trace_gets_no_messages_of_one_that_has_just_ended(child):
     numbers = []
     with World(child) as world:
         world.begin("stays", STATUS_PAGE_COLLECTOR)
-        for _ in range(TRACE_BITS + 1):
+        for _ in range(TRACE_BIT_COUNT + 1):
             numbers.append(world.begin("goes", STATUS_PAGE_COLLECTOR)[1].number)
             world.order(b'{"end":"goes"}')
         world.begin("last", STATUS_PAGE_COLLECTOR)
-    assert numbers == [*range(2, TRACE_BITS + 1), 2, 3]
+    assert numbers == [*range(2, TRACE_BIT_COUNT + 1), 2, 3]
     assert World(child).begin("of a successor", STATUS_PAGE_COLLECTOR)[2].number == 5
 
 
@@ -382,7 +391,7 @@ def test_copy_goes_to_matching_traces_and_expires(child, lines):
         for wall_ms, kept in ((1_100_000, 1), (9_000_000_000, 0)):
             wait_ms = world.tracer.run_iteration(time.monotonic() + wall_ms, wall_ms)
             assert len(TracedMessageStore.open_shared(str(path)).messages_for_call(b"1", 9)) == kept
-        assert wait_ms == IDLE_MS
+        assert wait_ms == IDLE_SLEEP_MS
 
 
 def test_buffer_for_stalled_collector_is_limited(child):
@@ -399,7 +408,7 @@ def test_buffer_for_stalled_collector_is_limited(child):
         listener.accept()[0].close()
         lost = collector.lost + collector.unsent_packets
         collector.poll(50.0)
-        assert (collector.lost, collector.try_at) == (lost, 50.0 + RECONNECT_S)
+        assert (collector.lost, collector.next_connect_at) == (lost, 50.0 + RECONNECT_S)
         assert (collector.buffered_bytes, collector.unsent) == (
             sum(map(len, collector.packets)),
             b"",
@@ -503,7 +512,7 @@ def test_requested_trace_allows_five_seconds_for_collector_to_listen():
     port = free_port()
     asker = create_trace_collector(Trace(1, "x", f"tcp:127.0.0.1:{port}", ends_at=9), 0.0)
     for now, ended in ((0.0, ""), (4.9, ""), (5.0, "Connection refused")):
-        while asker.try_at <= now:
+        while asker.next_connect_at <= now:
             asker.poll(now)
         assert asker.end_reason == ended
     asker.end_reason = ""

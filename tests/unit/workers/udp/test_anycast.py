@@ -52,11 +52,11 @@ class Node:
         self.world = self.flow.world
         self.world.worker.trying_after = 0.2
         self.mailbox = Mailbox.open(1 << 16)
-        self.siblings = siblings_at(self.world, self.mailbox)
+        self.anycast_router = siblings_at(self.world, self.mailbox)
 
     def gets(self, data: bytes) -> int:
         """Receive `data` and return the node it is forwarded to, or 0 if it is handled here."""
-        taken = self.siblings.divert_if_not_local(0, PHONE, data)
+        taken = self.anycast_router.divert_if_not_local(0, PHONE, data)
         node = self.told(data)
         assert taken == bool(node)
         return node
@@ -108,7 +108,7 @@ def test_response_is_matched_by_listener_via_and_keeps_listener(node):
 
 @pytest.mark.parametrize("own", [12, 259, 65_535])
 def test_multi_digit_node_id_in_via_is_recognized(node, own):
-    node.siblings = siblings_at(node.world, node.mailbox, own)
+    node.anycast_router = siblings_at(node.world, node.mailbox, own)
     response = b"SIP/2.0 200 OK\r\nVia: SIP/2.0/UDP 192.0.2.100:5060;node=%d;branch=z9"
     assert (node.gets(response % 3), node.gets(response % own)) == (3, 0)
 
@@ -171,12 +171,12 @@ def test_cancel_waits_for_dialog_replication(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
     cancel = alice.cancel()
-    assert node.siblings.divert_if_not_local(0, PHONE, cancel)
+    assert node.anycast_router.divert_if_not_local(0, PHONE, cancel)
     assert node.told() == 0
     node.flow.deliver(alice, invite)
     node.flow.run(["wait 0.1"])
     assert node.told() == 1
-    assert node.siblings.held_count == 0
+    assert node.anycast_router.held_request_count == 0
 
 
 def test_cancel_of_local_invite_does_not_wait(node):
@@ -196,7 +196,7 @@ def test_reinvite_waits_for_dialog_replication(node):
     assert node.gets(again.replace(b"INVITE", b"ACK")) == 0, "it says itself where it goes"
     assert node.gets(again.replace(DIALOG_ID_PARAM, b"")) == 0, "of such a call there is no news"
     assert node.gets(again.replace(b";tag=" + parse(again).to_tag, b"")) == 0, "it begins a call"
-    assert node.siblings.divert_if_not_local(0, PHONE, again)
+    assert node.anycast_router.divert_if_not_local(0, PHONE, again)
     assert node.told() == 0
     store.commit_record(call.key, 0, call.encoded_record)
     node.flow.run(["wait 1"])
@@ -225,17 +225,17 @@ def test_request_in_topology_hidden_call_waits_for_replication(tmp_path, policy,
     node.world.worker.features[TopologyHiding].used_by_policy = False
     assert node.gets(request) == 0, "who hides no calls hears of none"
     node.world.worker.features[TopologyHiding].used_by_policy = True
-    assert node.siblings.divert_if_not_local(0, PHONE, request)
+    assert node.anycast_router.divert_if_not_local(0, PHONE, request)
     assert node.told() == 0
     store.commit_record(key, 0, call)
     node.flow.run(["wait 1"])
     assert node.told(request) == 2
-    assert node.siblings.held_count == 0
+    assert node.anycast_router.held_request_count == 0
 
 
 def test_cancel_of_unknown_call_is_handled_locally_after_timeout(node):
     node.flow.phones["alice"].request("INVITE", "sip:bob@example.com")
-    assert node.siblings.divert_if_not_local(0, PHONE, node.flow.phones["alice"].cancel())
+    assert node.anycast_router.divert_if_not_local(0, PHONE, node.flow.phones["alice"].cancel())
     told = []
     for pause in (0.49, 0.02, 1):
         node.flow.run([f"wait {pause}"])
@@ -247,9 +247,9 @@ def test_cancel_waits_long_enough_for_announcement_of_pending_invite(node):
     """The INVITE's node announces it after 0.2 s, and delivery may take 0.3 s."""
     alice = node.flow.phones["alice"]
     invite, cancel = alice.request("INVITE", "sip:bob@example.com"), alice.cancel()
-    assert node.siblings.divert_if_not_local(0, PHONE, cancel)
+    assert node.anycast_router.divert_if_not_local(0, PHONE, cancel)
     node.flow.run(["wait 0.49"])
-    node.siblings.on_copy_from_peer(b"\1\0" + invite)
+    node.anycast_router.on_copy_from_peer(b"\1\0" + invite)
     node.flow.run(["wait 0.02"])
     assert node.told(cancel) == 1
 
@@ -265,7 +265,7 @@ def test_node_without_dialog_tracking_handles_all_calls(tmp_path):
 def test_invite_and_cancel_go_to_node_whose_policy_is_waiting(node):
     alice = node.flow.phones["alice"]
     invite = alice.request("INVITE", "sip:bob@example.com")
-    node.siblings.on_copy_from_peer(b"\1\1" + invite)
+    node.anycast_router.on_copy_from_peer(b"\1\1" + invite)
     assert node.gets(invite) == node.gets(alice.cancel()) == 257
     assert node.gets(alice.request("INVITE", "sip:bob@example.com")) == 0
 
@@ -276,7 +276,7 @@ def test_call_owner_takes_precedence_over_nonce_issuer(node):
 
 
 def test_reload_keeps_announced_invites_and_uses_new_via(node):
-    alice, before = node.flow.phones["alice"], node.siblings
+    alice, before = node.flow.phones["alice"], node.anycast_router
     before.on_copy_from_peer(b"\1\0" + alice.request("INVITE", "sip:bob@example.com"))
     node.world.worker.identity = ServerIdentity((Address.parse(b"198.51.100.1", 5070),), (), node=2)
     assert setup_anycast_router(before.child, node.world.worker, before) is before, (
@@ -291,7 +291,7 @@ def test_oldest_announced_invites_are_evicted(node, monkeypatch):
     alice = node.flow.phones["alice"]
     invites = [alice.request("INVITE", "sip:bob@example.com") for _ in range(3)]
     for invite in invites:
-        node.siblings.on_copy_from_peer(b"\1\0" + invite)
+        node.anycast_router.on_copy_from_peer(b"\1\0" + invite)
     assert [node.gets(invite) for invite in invites] == [0, 1, 1]
 
 
@@ -311,15 +311,15 @@ def test_response_to_several_nodes_is_copied_to_all(node):
     node.flow.run(["again bob"])
     answer = node.flow.phones["bob"].sent_before("200")
     assert node.mailbox.pop_messages(9) == [bytes((ANYCAST_COPY,)) + answer]
-    node.siblings.on_copy_from_peer(b"\1\0" + answer)
+    node.anycast_router.on_copy_from_peer(b"\1\0" + answer)
     assert node.mailbox.pop_messages(9) == [], "it is told once"
 
 
 def test_response_copied_from_peer_stops_retransmissions(node):
     node.flow.run(["request alice MESSAGE sip:bob@example.com"])
     bob = node.flow.phones["bob"]
-    node.siblings.on_copy_from_peer(b"\1\0" + bob.reply(200, "MESSAGE"))
-    assert node.siblings.remote_invites == {}
+    node.anycast_router.on_copy_from_peer(b"\1\0" + bob.reply(200, "MESSAGE"))
+    assert node.anycast_router.remote_invites == {}
     (answer,) = node.world.collect()
     assert (answer.to, answer.message.status) == (node.flow.phones["alice"].at, 200)
     assert node.flow.run(["wait 40"]) == []
@@ -371,18 +371,18 @@ def test_requests_waiting_for_replication_are_limited(node, monkeypatch):
     alice, taken = node.flow.phones["alice"], []
     for _ in range(3):
         alice.request("INVITE", "sip:bob@example.com")
-        taken.append(node.siblings.divert_if_not_local(0, PHONE, alice.cancel()))
+        taken.append(node.anycast_router.divert_if_not_local(0, PHONE, alice.cancel()))
     assert taken == [True, True, False]
 
 
 def test_message_stays_local_if_mailbox_is_full(node):
     cancel = node.flow.phones["alice"].cancel()
-    node.siblings.broadcast_copy_to_peers(cancel)
+    node.anycast_router.broadcast_copy_to_peers(cancel)
     for size in (4_000, 1):
         while node.mailbox.put(bytes(size)):
             pass
-    assert not node.siblings.divert_if_not_local(0, PHONE, cancel)
-    node.siblings.broadcast_copy_to_peers(cancel)
+    assert not node.anycast_router.divert_if_not_local(0, PHONE, cancel)
+    node.anycast_router.broadcast_copy_to_peers(cancel)
     assert node.world.count("sipherd:inbox_full") == 1
 
 

@@ -162,7 +162,7 @@ def test_full_send_buffer_is_waited_for_until_timeout(peers):
         outbox = [(datagram(1, 1, 200), to(peers[0]), 0, None)]
         ours.send(outbox, failed)
         assert time.monotonic() - began >= 0.019
-        assert (failed, ours.refusal) == (outbox, errno.EAGAIN)
+        assert (failed, ours.last_send_errno) == (outbox, errno.EAGAIN)
 
 
 @pytest.mark.compiled
@@ -227,7 +227,7 @@ def test_redirected_or_banned_datagram_does_not_block_later_ones(ours, peers, di
     )
     sources.insert_and_ban(parse_source_key(stranger), 9_000, 0)
     ours.guard = FloodGuard(sources, dispatch.counters, ids.FLOOD_STOPPED, ids.FLOOD_DISPLACED, int)
-    ours.siblings = SimpleNamespace(
+    ours.anycast_router = SimpleNamespace(
         divert_if_not_local=lambda listener, sockaddr, data: b"theirs" in data
     )
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as banned:
@@ -258,7 +258,7 @@ def test_receive_honours_batch_limit_and_reports_listener(ours, peers, dispatch)
     from workers.udp.datagrams import DatagramSocket
 
     third, asked = DatagramSocket(ours.fd, 2), []
-    third.siblings = SimpleNamespace(
+    third.anycast_router = SimpleNamespace(
         divert_if_not_local=lambda listener, *_: asked.append(listener)
     )
     for _ in range(3):
@@ -349,9 +349,9 @@ def test_nat_ping_responses_are_collected_separately(ours, peers, dispatch, inbo
     tail = b";rport=5060\r\nCall-ID: a@b\r\nCSeq: 1 OPTIONS\r\n\r\n"
     pong, other = head + b"nat0000cafe" + tail, head + b"nat0000cafe1" + tail
     for wanted in (None, []):
-        dispatch.pongs = wanted
+        dispatch.keepalive_responses = wanted
         for data in (pong, other, pong[:79]):
             peers[0].sendto(data, port_of(ours))
         here, there = received(ours, dispatch, inboxes)
         assert len(here + there) == (3 if wanted is None else 2)
-    assert dispatch.pongs == [404 << 32 | 0xCAFE]
+    assert dispatch.keepalive_responses == [404 << 32 | 0xCAFE]

@@ -44,8 +44,8 @@ class Silent:
     """Idle resolver stub."""
 
     def __init__(self) -> None:
-        self.running: dict[object, object] = {}
-        self.waiting: dict[object, object] = {}
+        self.active_lookups: dict[object, object] = {}
+        self.lookups_by_query: dict[object, object] = {}
 
 
 @pytest.fixture
@@ -70,7 +70,7 @@ def test_failing_periodic_callback_does_not_affect_others(loop, world):
         raise RuntimeError("late")
 
     loop.timeout_checks.extend([float, float, fail])
-    loop.each_second.append(lambda: told.append("second"))
+    loop.once_per_second_tasks.append(lambda: told.append("second"))
     for now in (10.0, 10.04, 10.06, 11.0):
         loop.run_timers(now)
     assert told == ["second", "second"]
@@ -84,7 +84,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
         ours.bind(("127.0.0.1", 0))
         sender = DatagramSocket(ours.fileno(), 0)
         loop.sockets.append(sender)
-        loop.senders[0] = sender
+        loop.socket_by_listener[0] = sender
         everybody = parse_address(b"127.255.255.255", 5060)
         gone = address_with_transport(PEER, TLS, 7)
         loop.layer.outbox = [(QUESTION, everybody, 0, None)] * 2
@@ -127,7 +127,7 @@ def test_rest_returns_only_events_of_other_descriptors(loop):
 def test_only_readable_sockets_are_read(loop):
     first, second = Queued(1_000, 1), Queued(1_000, 1)
     one, other = loop.wake_fd + 1, loop.wake_fd + 2
-    loop.reading.extend([first, second])  # type: ignore[list-item]
+    loop.sockets_being_read.extend([first, second])  # type: ignore[list-item]
     loop.by_descriptor.update({one: first, other: second})  # type: ignore[dict-item]
     loop.run_iteration()
     assert (first.reads, second.reads) == (1, 1)  # epoll has not been polled yet
@@ -157,10 +157,10 @@ def test_neighbour_sockets_are_read_when_epoll_reports_them(loop):
 
 
 def test_replacement_worker_detects_stall_since_predecessor_last_read(loop, world):
-    loop.reading.append(Waiting())  # type: ignore[arg-type]
+    loop.sockets_being_read.append(Waiting())  # type: ignore[arg-type]
     loop.last_iteration_at = time.monotonic() - 10
     loop.run_iteration()
-    assert loop.reading[0].waits == 0
+    assert loop.sockets_being_read[0].waits == 0
     loop.run_iteration()
     assert [event[1] for event in world.log.events] == ["stood still"]
 
@@ -184,17 +184,17 @@ class Waiting:
 
 
 def test_datagrams_queued_during_stall_are_dropped(loop, world):
-    loop.reading.append(Waiting())  # type: ignore[arg-type]
+    loop.sockets_being_read.append(Waiting())  # type: ignore[arg-type]
     loop.neighbours[9] = neighbour = Waiting()  # type: ignore[assignment]
     loop.run_iteration()
     loop.run_iteration()
-    assert loop.reading[0].waits == 3
+    assert loop.sockets_being_read[0].waits == 3
     counters = loop.counters
     with pytest.MonkeyPatch.context() as patch:
         later = time.monotonic() + 2.5
         patch.setattr(time, "monotonic", lambda: later)
         loop.run_iteration()
-    assert loop.reading[0].waits == neighbour.waits == 0
+    assert loop.sockets_being_read[0].waits == neighbour.waits == 0
     assert counters.get(ids.STALE_DATAGRAMS) == 6
     _, event, told = world.log.events[-1]
     assert (event, told["dropped"], told["seconds"] >= 2.5) == ("stood still", 6, True)
@@ -223,7 +223,7 @@ class Queued(Waiting):
 def test_queue_delay_is_capped_at_time_since_queue_was_empty(loop, monkeypatch, before, first):
     """Kernel timestamps are not trusted beyond that, even by a replacement worker."""
     sock, now = Queued(1_000), time.monotonic()
-    loop.reading.append(sock)  # type: ignore[arg-type]
+    loop.sockets_being_read.append(sock)  # type: ignore[arg-type]
     loop.last_iteration_at = now - before if before else 0.0
     believed_ms = []
     for later, sock.count in ((0.0, BATCH), (0.5, BATCH), (1.0, 1), (1.25, 1)):
@@ -253,8 +253,8 @@ class Asked(Queued):
 def test_requests_of_one_batch_are_answered_in_one_batch(loop):
     asked: Any = Asked(17)
     loop.sockets.append(asked)
-    loop.senders[0] = asked
-    loop.reading.append(asked)
+    loop.socket_by_listener[0] = asked
+    loop.sockets_being_read.append(asked)
     loop.run_iteration()
     assert asked.sent == [17]
 
@@ -263,13 +263,13 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
     """CPU time used before the queue built up does not count."""
     worked, found = [5.0], []
     monkeypatch.setattr(time, "thread_time", lambda: worked[0])
-    loop.reading.append(Queued(1_000))  # type: ignore[arg-type]
+    loop.sockets_being_read.append(Queued(1_000))  # type: ignore[arg-type]
     for took_ms in (9, 3, 3, 1, 0.4, 3, 3, 3):
         worked[0] += took_ms / 1_000
         assert loop.run_iteration()
         found.append(loop.batch_size)
     assert found == [BATCH, 32, 16, 16, 32, 16, FEWEST, FEWEST]
-    loop.reading.clear()
+    loop.sockets_being_read.clear()
     for _ in range(FEWEST + 1):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns(), b"\r\n")
     loop.run_iteration()
@@ -281,30 +281,30 @@ def test_batch_size_halves_after_slow_iteration_and_doubles_after_fast(loop, mon
 
 def test_standing_queue_activates_load_shedder(loop, world):
     shedder = world.worker.shedder
-    loop.reading.append(Queued(40_000_000, BATCH - 1))  # type: ignore[arg-type]
+    loop.sockets_being_read.append(Queued(40_000_000, BATCH - 1))  # type: ignore[arg-type]
     assert not loop.run_iteration()
     assert (loop.waited_ns, loop.backlog_ns) == (40_000_000, 0)
     assert not shedder.active
-    loop.reading += [Queued(30_000_000), Queued(20_000_000)]  # type: ignore[list-item]
+    loop.sockets_being_read += [Queued(30_000_000), Queued(20_000_000)]  # type: ignore[list-item]
     assert loop.run_iteration()
     assert (loop.waited_ns, loop.backlog_ns) == (40_000_000, 30_000_000)
     assert shedder.active
-    assert shedder.late_before_ns == 0
+    assert shedder.reject_cutoff_ns == 0
 
 
 def test_lateness_is_judged_by_receive_timestamp(loop, world):
     shedder = world.worker.shedder
-    loop.reading.append(Queued(600_000_000, 1))  # type: ignore[arg-type]
+    loop.sockets_being_read.append(Queued(600_000_000, 1))  # type: ignore[arg-type]
     loop.run_iteration()
     assert shedder.active
-    assert shedder.is_late
+    assert shedder.is_too_old_to_reject
     loop.inbox.push(0, PEER.sockaddr, came_ns := time.time_ns() - 900_000_000, b"\r\n")
     loop.inbox.push(0, PEER.sockaddr, came_ns + 200_000_000, b"\r\n")
-    loop.reading.clear()
+    loop.sockets_being_read.clear()
     loop.run_iteration()
     assert loop.counters.get(ids.HANDED_IN) == 2
     assert 900_000_000 <= loop.waited_ns <= time.time_ns() - came_ns
-    assert (shedder.is_late, loop.backlog_ns) == (True, 0)
+    assert (shedder.is_too_old_to_reject, loop.backlog_ns) == (True, 0)
     for _ in range(BATCH):
         loop.inbox.push(0, PEER.sockaddr, time.time_ns() - 900_000_000, b"\r\n")
     loop.run_iteration()
@@ -313,14 +313,14 @@ def test_lateness_is_judged_by_receive_timestamp(loop, world):
     loop.run_iteration()
     assert loop.waited_ns == 0
     assert not shedder.active
-    assert not shedder.is_late
+    assert not shedder.is_too_old_to_reject
 
 
 def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
     now = [1_000.0]
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
-    loop.reading.append(Queued(3_000_000, 1))  # type: ignore[arg-type]
-    loop.each_second.append(lambda: now.append(1_000.25))
+    loop.sockets_being_read.append(Queued(3_000_000, 1))  # type: ignore[arg-type]
+    loop.once_per_second_tasks.append(lambda: now.append(1_000.25))
     loop.run_iteration()
     taken = (
         measures.PROCESSING_TIME_COLUMN
@@ -336,13 +336,13 @@ def test_message_latency_is_queue_delay_plus_iteration_time(loop, monkeypatch):
 class Answered(Queued):
     """Fake socket with `pongs` NAT ping responses and `count` datagrams handled elsewhere."""
 
-    pongs = 0
+    keepalive_responses = 0
 
     def receive(
         self, dispatch: Any, now_ns: int, most_ns: int, batch: list[object], limit: int = BATCH
     ) -> int:
-        dispatch.pongs += [200 << 32] * self.pongs
-        return self.pongs + self.count
+        dispatch.keepalive_responses += [200 << 32] * self.keepalive_responses
+        return self.keepalive_responses + self.count
 
 
 def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
@@ -350,8 +350,19 @@ def test_nat_ping_responses_are_batched_while_otherwise_idle(loop, monkeypatch):
     sock, now, naps, found = Answered(1_000, 0), [1_000.0], [], []
     monkeypatch.setattr(time, "monotonic", lambda: now[-1])
     monkeypatch.setattr(time, "sleep", naps.append)
-    loop.dispatch.pongs, loop.reading, loop.by_descriptor = [], [sock], {5: sock}
-    for sock.pongs, sock.count in ((0, 0), (2, 0), (0, 0), (3, 0), (2, 1), (BATCH, 0)):
+    loop.dispatch.keepalive_responses, loop.sockets_being_read, loop.by_descriptor = (
+        [],
+        [sock],
+        {5: sock},
+    )
+    for sock.keepalive_responses, sock.count in (
+        (0, 0),
+        (2, 0),
+        (0, 0),
+        (3, 0),
+        (2, 1),
+        (BATCH, 0),
+    ):
         more = loop.run_iteration()
         loop.wait_for_events(lambda timeout, most: [(5, select.EPOLLIN)])
         found.append((more, len(naps)))
@@ -399,7 +410,7 @@ class Sender(Waiting):
     def __init__(self) -> None:
         super().__init__()
         self.sent: list[bytes] = []
-        self.refusal = 1
+        self.last_send_errno = 1
 
     def send(self, outbox: list[Any], failed: list[Any]) -> None:
         for entry in outbox:
@@ -418,11 +429,11 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
     fails.
     """
     senders: Any = {0: Sender(), 3: Sender()}
-    loop.senders.update(senders)
+    loop.socket_by_listener.update(senders)
     loop.sockets.extend(senders.values())
     caller, nobody = Caller(), parse_address(b"192.0.2.9", 5060)
     loop.layer.outbox = [(b"to 0", PEER, 0, None), (b"to 3", PEER, 3, None)]
-    senders[3].refusal = errno.EMSGSIZE
+    senders[3].last_send_errno = errno.EMSGSIZE
     loop.layer.send_stateless(b"x" * 999, nobody, 3)
     loop.layer.send_request(b"z9hG4bKw", "OPTIONS", QUESTION % 2, nobody, 0, Clumsy(), 0.0)
     loop.layer.send_request(b"z9hG4bKx", "OPTIONS", QUESTION % 1, nobody, 3, caller, 0.0)
@@ -439,7 +450,7 @@ def test_listen_handles_internal_messages_and_returns_sip_messages(loop):
     loop.core.worker.internal_messages[9] = heard.append
     loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
     loop.inbox.push(0, PEER.sockaddr, 0, QUESTION % 1)
-    loop.each_second.append(lambda: heard.append(b"a second"))
+    loop.once_per_second_tasks.append(lambda: heard.append(b"a second"))
     before = time.monotonic()
     assert [data for *_, data in loop.process_internal_messages()] == [QUESTION % 1]
     assert (heard, loop.layer.outbox) == ([b"news", b"a second"], [])
@@ -471,7 +482,7 @@ def test_dns_queries_are_expired_only_while_any_is_pending(loop):
     expired: list[float] = []
     loop.resolver.process_timeouts = lambda: expired.append(1)
     loop.run_timers(1.0)
-    for waits in (loop.resolver.running, loop.resolver.waiting):
+    for waits in (loop.resolver.active_lookups, loop.resolver.lookups_by_query):
         waits[b"gw"] = 1
         loop.run_timers(2.0)
         waits.clear()

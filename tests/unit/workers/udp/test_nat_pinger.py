@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from proxy.core.local_names import ServerIdentity
-from proxy.limits.measures import FIRST_CODE, RECEIVED_CODE
+from proxy.limits.measures import FIRST_STATUS_CODE, RECEIVED_BY_STATUS_COLUMN
 from proxy.registrar.nat_pings import parse_ping_response
 from proxy.shm.worker_table import WorkerCommand
 from tests.support.calls.world import World, address
@@ -40,7 +40,9 @@ class Office:
         for n in range(PHONES):
             self.world.deliver(REGISTER % (n, n, n, n, n), address("198.51.100.7:5060"))
         self.traffic = TrafficStats(world.counters)
-        loop: Any = SimpleNamespace(dispatch=SimpleNamespace(pongs=None), traffic=self.traffic)
+        loop: Any = SimpleNamespace(
+            dispatch=SimpleNamespace(keepalive_responses=None), traffic=self.traffic
+        )
         self.dispatch = loop.dispatch
         self.pinger = NatPinger(child, world.worker, loop)
 
@@ -54,7 +56,7 @@ class Office:
             found += self.world.collect()
         self.answers = [each.data.replace(b"OPTIONS", b"SIP/2.0 200 OK", 1) for each in found]
         self.listeners = {each.listener for each in found}
-        self.pongs = [parse_ping_response(each) for each in self.answers]
+        self.keepalive_responses = [parse_ping_response(each) for each in self.answers]
         return len(found)
 
 
@@ -120,7 +122,9 @@ def test_ping_interval_follows_settings(office, interval, rounds):
     office.child.tables.places.announce_change()
     office.pinged(60)
     assert office.pinged(60) == rounds * PHONES
-    assert (office.dispatch.pongs is None) == (interval == 0), "else nobody looks for answers"
+    assert (office.dispatch.keepalive_responses is None) == (interval == 0), (
+        "else nobody looks for answers"
+    )
 
 
 @pytest.mark.parametrize(("anycast", "named"), [(False, b""), (True, b";node=17")])
@@ -136,15 +140,18 @@ def test_anycast_nodes_mark_their_pings(office, anycast, named):
 
 def test_response_to_other_workers_ping_is_forwarded(office):
     assert office.pinged(2 * INTERVAL) == office.world.count("sipherd:nat_pings")
-    office.dispatch.pongs = [*office.pongs[-3:], 481 << 32 | 7]
+    office.dispatch.keepalive_responses = [*office.keepalive_responses[-3:], 481 << 32 | 7]
     office.pinged(1)
     own, other = (office.child.tables.inbox(place).pop_batch(9) for place in (0, 1))
     assert own == []
     assert [data for *_, data in other] == [bytes((InternalMessage.PONGS, 7, 0, 0, 0))]
     assert office.world.count("core:rcv_replies") == 4
-    codes = [office.world.counters.get(RECEIVED_CODE + code - FIRST_CODE) for code in (200, 481)]
+    codes = [
+        office.world.counters.get(RECEIVED_BY_STATUS_COLUMN + code - FIRST_STATUS_CODE)
+        for code in (200, 481)
+    ]
     assert codes == [3, 1]
-    office.dispatch.pongs, office.child.index = (
+    office.dispatch.keepalive_responses, office.child.index = (
         list(range(1 << 20, (1 << 20) + PONGS_PER_MESSAGE + 9)),
         1,
     )
@@ -157,7 +164,7 @@ def test_response_to_other_workers_ping_is_forwarded(office):
 
 def test_ping_response_received_by_other_worker_is_recorded(office):
     assert office.pinged(2 * INTERVAL)
-    one, other = [each & 0xFFFFFFFF for each in office.pongs[-2:]]
+    one, other = [each & 0xFFFFFFFF for each in office.keepalive_responses[-2:]]
     office.world.worker.internal_messages[InternalMessage.PONGS](array("I", [one]).tobytes())
     assert office.pinger.pings.record_ping_responses([one, other], office.world.worker.wall_ms) == [
         one
@@ -166,7 +173,7 @@ def test_ping_response_received_by_other_worker_is_recorded(office):
 
 def test_tracing_also_sees_ping_responses(office):
     office.pinged(1)
-    assert office.dispatch.pongs == []
+    assert office.dispatch.keepalive_responses == []
     office.traffic.tap = TraceTap.__new__(TraceTap)  # a tap that copies nothing
     office.pinged(1)
-    assert office.dispatch.pongs is None
+    assert office.dispatch.keepalive_responses is None

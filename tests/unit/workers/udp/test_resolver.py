@@ -333,7 +333,7 @@ def test_lookup_times_out_after_five_query_timeouts(server, make_loop):
         loop.tick()
     assert [len(located.targets) for located in loop.found] == [0, 0, 1]
     assert loop.resolve(b"h.example", 5060) == [b"192.0.2.1:5060"]
-    assert (loop.resolver.queries, loop.resolver.slow) == (1, 1)
+    assert (loop.resolver.queries, loop.resolver.slow_query_count) == (1, 1)
 
 
 def test_all_overdue_lookups_expire_together(make_loop):
@@ -368,7 +368,7 @@ def test_outstanding_queries_are_limited(server, make_loop):
     assert [located.failure_reason for located in loop.found] == [
         "too many pending DNS queries"
     ] * 20
-    assert loop.resolver.refused == 20
+    assert loop.resolver.rejected_lookup_count == 20
     loop.run(30)
     assert sum(bool(located.targets) for located in loop.found) == 10
 
@@ -381,10 +381,10 @@ def test_cache_hits_succeed_when_query_limit_is_reached(server, make_loop):
     loop.resolver.resolve(b"slow.example", 5060, b"", lambda _: None)
     assert loop.resolve(b"gw.example", 5070) == [b"192.0.2.1:5070"]
     assert (loop.resolve(b"gw.example"), loop.failure) == ([], "too many pending DNS queries")
-    assert (loop.resolver.refused, loop.resolver.outstanding_query_count) == (1, 2)
+    assert (loop.resolver.rejected_lookup_count, loop.resolver.outstanding_query_count) == (1, 2)
     loop.clock.ahead = 31.0  # the negative AAAA entry has expired, the A record has not
     loop.resolver.resolve(b"gw.example", 5060, b"", loop.found.append)
-    assert (loop.resolver.refused, loop.resolver.outstanding_query_count) == (2, 2)
+    assert (loop.resolver.rejected_lookup_count, loop.resolver.outstanding_query_count) == (2, 2)
 
 
 def test_literals_hosts_file_and_invalid_names_need_no_query(server, tmp_path, make_loop):
@@ -499,7 +499,7 @@ def test_close_fails_pending_lookups_and_releases_sockets(server, make_loop):
     assert (loop.watched, loop.resolver.outstanding_query_count) == ({}, 0)
     loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
     assert [located.failure_reason != "" for located in loop.found] == [True] * 6, "at once"
-    assert loop.resolver.refused == 1
+    assert loop.resolver.rejected_lookup_count == 1
 
 
 def test_callbacks_stay_in_the_callers_thread(loop, server):

@@ -103,7 +103,7 @@ def test_route_is_cached_for_ten_seconds():
     assert len(ruler.asked) == 2
     for number in range(MAX_CACHED_ROUTES + 1):
         ruler.bits(b"10.%d.%d.%d" % (number >> 16, number >> 8 & 255, number & 255))
-    assert len(ruler.ways._known) <= MAX_CACHED_ROUTES
+    assert len(ruler.ways._listener_mask_cache) <= MAX_CACHED_ROUTES
 
 
 def test_new_local_address_is_used_within_seconds():

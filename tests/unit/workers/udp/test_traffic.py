@@ -20,7 +20,7 @@ from proxy.transaction.timers import TimerConfig
 from tests.support.calls.call_messages import invite
 from workers.udp.datagrams import DatagramSocket
 from workers.udp.resolver import DnsResolver
-from workers.udp.tallies import COUNTERS, TRANSACTION_COUNTERS, WorkerCounterPublisher
+from workers.udp.tallies import PUBLISHED_COUNTERS, TRANSACTION_COUNTERS, WorkerCounterPublisher
 from workers.udp.traffic import TrafficStats, histogram_bucket, method_index, status_code_of
 
 PEER = parse_address(b"192.0.2.1", 5060)
@@ -80,10 +80,10 @@ def test_batch_is_counted_and_its_latency_recorded(counters):
     traffic.record_latency(2_000_000, 400_000)
     traffic.record_latency(5_000_000, 5_000_000)  # no messages, so nothing is recorded
     method = measures.METHODS.index
-    assert counters.get(measures.RECEIVED_METHOD + method("REGISTER")) == 2
-    assert counters.get(measures.RECEIVED_CODE + 80) == 1
-    assert counters.get(measures.SENT_CODE + 100) == 1
-    assert counters.get(measures.SENT_METHOD + method("BYE")) == 1
+    assert counters.get(measures.RECEIVED_BY_METHOD_COLUMN + method("REGISTER")) == 2
+    assert counters.get(measures.RECEIVED_BY_STATUS_COLUMN + 80) == 1
+    assert counters.get(measures.SENT_BY_STATUS_COLUMN + 100) == 1
+    assert counters.get(measures.SENT_BY_METHOD_COLUMN + method("BYE")) == 1
     register_at = (
         measures.PROCESSING_TIME_COLUMN
         + measures.MESSAGE_CLASSES.index("REGISTER") * measures.HISTOGRAM_COLUMNS
@@ -113,7 +113,7 @@ SOMEWHERE = Address.parse(b"192.0.2.2", 5060)
 
 
 def test_every_tally_has_a_counter_of_its_own():
-    assert len(set(COUNTERS)) == len(COUNTERS)
+    assert len(set(PUBLISHED_COUNTERS)) == len(PUBLISHED_COUNTERS)
     assert {column for column, _ in TRANSACTION_COUNTERS} == set(range(2, 1 + max(TransactionStat)))
 
 
@@ -128,7 +128,7 @@ def test_differences_are_added_and_gauges_set(child):
     faults.full = 3
     tallies.publish_counts()
     faults.full, faults.lock_timeouts, faults.corrupt, faults.conflicts = 5, 6, 7, 8
-    resolver.queries, resolver.slow, resolver.failures = 13, 11, 12
+    resolver.queries, resolver.slow_query_count, resolver.failures = 13, 11, 12
     tallies.publish_counts()
     tallies.publish_counts()
     found = {

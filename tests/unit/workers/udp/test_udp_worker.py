@@ -31,7 +31,11 @@ from proxy.errors import ConfigError
 from proxy.features.auth.address_groups import AddressGroups
 from proxy.features.auth.authentication import Authentication
 from proxy.features.auth.user_lookup import UserLookup
-from proxy.features.auth.user_queries import ALIAS, SUBSCRIBER, URIS
+from proxy.features.auth.user_queries import (
+    ALIAS_QUERY_KIND,
+    SUBSCRIBER_QUERY_KIND,
+    URIS_QUERY_KIND,
+)
 from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.gateways.failover import Gateways
@@ -81,12 +85,12 @@ from workers.testing.fake_worker import FakeWorker
 from workers.udp.authentication import ROWS_PER_STEP, setup_database_access
 from workers.udp.event_loop import IDLE_SECONDS
 from workers.udp.gateways import GatewayUpdater
-from workers.udp.lifecycle import ACK_S, WorkerLifecycle
+from workers.udp.lifecycle import ACK_WAIT_S, WorkerLifecycle
 from workers.udp.media import MediaRelaySockets, MediaRelayUpdater
 from workers.udp.neighbours import (
-    START_HELPING_BATCH,
+    START_WATCH_UP_TO_DATAGRAMS,
     STATELESS_METHOD_COUNTERS,
-    STOP_HELPING_BATCH,
+    STOP_WATCH_ABOVE_DATAGRAMS,
     NextWorkerSocketWatcher,
     should_watch_next_worker,
 )
@@ -99,7 +103,7 @@ from workers.udp.process import (
     load_initial_policy,
     wrap_datagram_sockets,
 )
-from workers.udp.request_recovery import SWEEP_S, StoredRequestRecovery
+from workers.udp.request_recovery import EXPIRY_SWEEP_INTERVAL_S, StoredRequestRecovery
 from workers.udp.revision import build_server_identity
 
 V4, V6 = Address.parse(b"127.0.0.1", 5060), Address.parse(b"::1", 5060)
@@ -237,7 +241,7 @@ def learnt(
     )
     places = SimpleNamespace(get_command=lambda _: next(ordered))
     worker.lifecycle = SimpleNamespace(
-        places=places, place=0, wait_for_supervisor=lambda _: is_supervised
+        places=places, worker_index=0, wait_for_supervisor=lambda _: is_supervised
     )
     UdpWorker.wait_for_initial_data(worker)
     return taken, said
@@ -306,13 +310,13 @@ def test_ready_worker_stands_by_until_next_command(child, tmp_path, command, ser
     with office_with(child, tmp_path / "own") as office:
         places, lifecycle, told = office.places, office.worker.lifecycle, []
         places.set_command(0, command)
-        child._ready = lambda: told.append("up")
+        child._report_ready = lambda: told.append("up")
         assert (lifecycle.wait_until_started(), told) == (serves, ["up"])
         assert places.phase(0) is WorkerPhase.READY
         places.set_command(0, WorkerCommand.PREPARE)
         os.eventfd_write(child.stop_fd, 1)
         assert lifecycle.wait_for_supervisor(20_000), "there are orders"
-        assert lifecycle.bell.poll(0) == [], "and they have been heard"
+        assert lifecycle.supervisor_poll.poll(0) == [], "and they have been heard"
         os.eventfd_write(child.parent_fd, 1)
         assert not lifecycle.wait_until_started(), "the supervisor is gone"
 
@@ -335,7 +339,11 @@ def stopping(states: list[TransactionState]) -> tuple[WorkerLifecycle, Any]:
     )
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
     lifecycle.worker, lifecycle.places = worker, SimpleNamespace(is_stopping=True)  # type: ignore[assignment]
-    lifecycle.refused_at, lifecycle.answered_at, lifecycle.invites = 100.0, 0.0, 0
+    lifecycle.rejecting_since, lifecycle.last_invite_final_at, lifecycle.open_invite_count = (
+        100.0,
+        0.0,
+        0,
+    )
     return lifecycle, invites
 
 
@@ -345,8 +353,8 @@ def test_newer_worker_at_predecessor_position_is_not_a_predecessor():
         places.init_slot(place, place + 1, WorkerCommand.DRAIN)
     dispatch = SimpleNamespace(set_draining_workers=lambda them: found.append(len(them)))
     lifecycle = WorkerLifecycle.__new__(WorkerLifecycle)
-    lifecycle.places, lifecycle.place, lifecycle.command = places, 1, WorkerCommand.SERVE
-    lifecycle.predecessors = [SimpleNamespace(place=0)]  # type: ignore[list-item]
+    lifecycle.places, lifecycle.worker_index, lifecycle.command = places, 1, WorkerCommand.SERVE
+    lifecycle.predecessors = [SimpleNamespace(worker_index=0)]  # type: ignore[list-item]
     lifecycle.loop = SimpleNamespace(dispatch=dispatch)  # type: ignore[assignment]
     lifecycle.on_worker_table_change()
     for order in (WorkerCommand.CLOSE, WorkerCommand.GONE):
@@ -380,7 +388,7 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
     invites[0].state = state
     assert lifecycle.expects_more_messages()
     assert lifecycle.count_unfinished_requests() == 0
-    lifecycle.worker.now += ACK_S
+    lifecycle.worker.now += ACK_WAIT_S
     assert not lifecycle.expects_more_messages()
 
 
@@ -390,14 +398,16 @@ def test_the_ack_of_a_call_that_was_just_answered_is_waited_for(state):
 def test_neighbour_reading_starts_on_small_batches_and_stops_on_large():
     assert should_watch_next_worker(False, 0, 0, 0)
     assert should_watch_next_worker(
-        False, 100, 100 * START_HELPING_BATCH, 100 * START_HELPING_BATCH
+        False, 100, 100 * START_WATCH_UP_TO_DATAGRAMS, 100 * START_WATCH_UP_TO_DATAGRAMS
     )
     assert not should_watch_next_worker(
-        False, 100, 100 * START_HELPING_BATCH + 1, 100 * START_HELPING_BATCH + 1
+        False, 100, 100 * START_WATCH_UP_TO_DATAGRAMS + 1, 100 * START_WATCH_UP_TO_DATAGRAMS + 1
     )
-    assert should_watch_next_worker(True, 100, 100 * STOP_HELPING_BATCH, 100 * STOP_HELPING_BATCH)
+    assert should_watch_next_worker(
+        True, 100, 100 * STOP_WATCH_ABOVE_DATAGRAMS, 100 * STOP_WATCH_ABOVE_DATAGRAMS
+    )
     assert not should_watch_next_worker(
-        True, 100, 100 * STOP_HELPING_BATCH + 1, 100 * STOP_HELPING_BATCH + 1
+        True, 100, 100 * STOP_WATCH_ABOVE_DATAGRAMS + 1, 100 * STOP_WATCH_ABOVE_DATAGRAMS + 1
     )
     assert should_watch_next_worker(True, 100, 100, 50)
     assert not should_watch_next_worker(True, 100, 100, 49), "the others are of calls"
@@ -428,7 +438,7 @@ def wakes_only_one(poller: select.epoll, fd: int) -> bool:
 def test_neighbour_socket_is_polled_only_while_watched(pair):
     ours, theirs = pair
     counters = Counted()
-    own = SimpleNamespace(siblings="siblings")
+    own = SimpleNamespace(anycast_router="siblings")
     turn: Any = SimpleNamespace(
         counters=counters, neighbours={}, ready_neighbour_sockets=[], guard="guard", sockets=[own]
     )
@@ -437,18 +447,18 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
         neighbours = NextWorkerSocketWatcher([quiet, borrowed], turn, poller)
         theirs.send(b"one")
         assert poller.poll(0) == []
-        neighbours.update_watch(serves=True)
+        neighbours.update_watch(is_serving=True)
         assert [fd for fd, _ in poller.poll(0)] == [borrowed.fd]
         assert turn.neighbours == {quiet.fd: quiet, borrowed.fd: borrowed}
         assert wakes_only_one(poller, borrowed.fd)
-        assert (borrowed.guard, borrowed.siblings) == ("guard", "siblings")
+        assert (borrowed.guard, borrowed.anycast_router) == ("guard", "siblings")
 
         counters |= {TURNS: 10, RECEIVED_DATAGRAMS: 1_000}
-        neighbours.update_watch(serves=True)
+        neighbours.update_watch(is_serving=True)
         assert poller.poll(0) == []
         assert turn.neighbours == {}
 
-        neighbours.update_watch(serves=True)  # nothing came since
+        neighbours.update_watch(is_serving=True)  # nothing came since
         assert turn.neighbours
         # Phones register one by one, then all at once; then they make calls.
         steps = (50, 13, True), (13, 25, True), (9, 25, False), (13, 25, False), (50, 0, False)
@@ -459,11 +469,11 @@ def test_neighbour_socket_is_polled_only_while_watched(pair):
             }
             for each, more in came.items():
                 counters[each] = counters.get(each) + more
-            neighbours.update_watch(serves=True)
+            neighbours.update_watch(is_serving=True)
             assert bool(turn.neighbours) == is_helping
-        neighbours.update_watch(serves=True)
+        neighbours.update_watch(is_serving=True)
         turn.ready_neighbour_sockets = [borrowed]
-        neighbours.update_watch(serves=False), neighbours.update_watch(serves=False)
+        neighbours.update_watch(is_serving=False), neighbours.update_watch(is_serving=False)
         assert (turn.neighbours, turn.ready_neighbour_sockets) == ({}, [])
         assert poller.poll(0) == []
 
@@ -476,7 +486,7 @@ def test_stored_request_is_orphaned_when_its_worker_or_node_is_gone():
     acts = {(b"vip", 7), (b"vip", 8)}
     heir = StoredRequestRecovery.__new__(StoredRequestRecovery)
     heir.child = SimpleNamespace(config=SimpleNamespace(node=SimpleNamespace(id=7)))
-    heir.tag, heir.kept = b"vip", SimpleNamespace(process=os.getppid())
+    heir.sharing_tag, heir.request_store = b"vip", SimpleNamespace(process=os.getppid())
     found = []
     for heir.cluster in (
         None,
@@ -527,9 +537,12 @@ def test_replacement_worker_answers_stored_requests(child, tmp_path):
         for _ in range(2):
             heir.tick()
             counts.append(kept.table.count)
-            core.worker.set_time(core.worker.now + SWEEP_S, core.worker.wall_ms)
+            core.worker.set_time(core.worker.now + EXPIRY_SWEEP_INTERVAL_S, core.worker.wall_ms)
         assert counts == [4, 3]
-        assert (heir.swept_at + SWEEP_S, heir._horizon()[0]) == (core.worker.now, 7)
+        assert (heir.swept_at + EXPIRY_SWEEP_INTERVAL_S, heir._expiry_cutoffs()[0]) == (
+            core.worker.now,
+            7,
+        )
 
 
 def test_worker_resumes_orphaned_requests_of_any_listener_at_start(child, tmp_path):
@@ -562,7 +575,9 @@ def test_stored_requests_of_peer_expire_by_location_sharing_tag(child, tmp_path)
         page.set_expiry_cutoffs(77, 88, 5)
         child.config = with_setting(child.config, "location", "sharing_tag", "vip")
         before = int(time.time())
-        node, now, *rest = StoredRequestRecovery(child, office.worker.loop.core, None)._horizon()
+        node, now, *rest = StoredRequestRecovery(
+            child, office.worker.loop.core, None
+        )._expiry_cutoffs()
         assert (node, before <= now <= time.time(), rest) == (0, True, [5, 77])
 
 
@@ -693,17 +708,19 @@ def test_cluster_worker_knows_home_nodes_and_anycast_peers(child, tmp_path):
             others,
         )
         assert [*worker.features[PolicyServices].tables] == ["kept"]
-        assert worker.features[PolicyServices].tables["kept"]._writer.node == 7, (
+        assert worker.features[PolicyServices].tables["kept"]._context.node == 7, (
             "other nodes know who wrote it"
         )
-        assert [each.siblings.broadcast_copy_to_peers for each in sockets] == [
+        assert [each.anycast_router.broadcast_copy_to_peers for each in sockets] == [
             worker.send_to_anycast_peers
         ] * 2
         assert wakes_only_one(office.worker.poller, sockets[1].fd)
         assert worker.nat_pings.cluster is child.tables.cluster is not None
-        siblings = sockets[0].siblings
+        siblings = sockets[0].anycast_router
         child.prepare(child)()
-        assert sockets[1].siblings is siblings, "a reload forgets nothing that others have told"
+        assert sockets[1].anycast_router is siblings, (
+            "a reload forgets nothing that others have told"
+        )
         by_tcp = address_with_transport(V4, TCP)
         child.listeners[1] = Address.parse(b"192.0.2.1", 5060)
         listener = SimpleNamespace(advertised_address=by_tcp)
@@ -759,12 +776,12 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tm
         )
         assert worker.identity.domains.is_local_host(b"new.example"), "from the start"
         assert worker.features[Authentication].nonces.lifetime_ms == 77_000
-        for kind in (SUBSCRIBER, ALIAS, URIS):
+        for kind in (SUBSCRIBER_QUERY_KIND, ALIAS_QUERY_KIND, URIS_QUERY_KIND):
             worker.features[UserLookup].send_query(kind, [kind], Pending())
         assert asked == [
-            (QueryKind.SUBSCRIBER, [SUBSCRIBER]),
-            (QueryKind.ALIASES, [ALIAS]),
-            (QueryKind.URIS, [URIS]),
+            (QueryKind.SUBSCRIBER, [SUBSCRIBER_QUERY_KIND]),
+            (QueryKind.ALIASES, [ALIAS_QUERY_KIND]),
+            (QueryKind.URIS, [URIS_QUERY_KIND]),
         ]
         worker.features[UserLookup].notify_workers(b"news")
         assert [len(child.tables.inbox(place).pop_batch(9)) for place in range(3)] == [1, 0, 1]
@@ -772,7 +789,7 @@ def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tm
 
 def test_response_to_other_workers_ping_is_broadcast(child, tmp_path):
     with office_with(child, tmp_path / "own", workers={"udp": 3}) as office:
-        office.worker.loop.dispatch.pongs = [200 << 32 | 7]
+        office.worker.loop.dispatch.keepalive_responses = [200 << 32 | 7]
         office.worker.loop.run_iteration()
         assert [len(child.tables.inbox(place).pop_batch(9)) for place in range(3)] == [0, 1, 1]
 
@@ -986,7 +1003,7 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
             assert not child.tables.gateways.read_u32(
                 worker.features[MediaAnchor].engines.members[name].row, DOWN
             )
-            for opened in office.worker.engine_sockets.by_descriptor.values():
+            for opened in office.worker.media_relay_sockets.by_descriptor.values():
                 opened.close()
 
 
@@ -1015,7 +1032,9 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, setting
     with office_with(child, tmp_path / "own", **settings) as office:
         office.worker.loop.run_iteration()
         assert office.worker.max_sleep_s() > IDLE_SECONDS, "there is no phone to ping"
-        assert office.worker.loop.dispatch.pongs == ([] if settings["nat"]["ping"] else None)
+        assert office.worker.loop.dispatch.keepalive_responses == (
+            [] if settings["nat"]["ping"] else None
+        )
         assert office.ask(), "a phone, which may be behind a NAT"
         worker, rests = office.worker.worker, [office.worker.max_sleep_s()]
         for later in (0.9, 0.2):
@@ -1025,9 +1044,9 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, setting
         worker.pendings.start_operation(question, 1.0, worker.now)
         rests.append(office.worker.max_sleep_s())
         question.finish(None)
-        office.worker.resolver.running[b"gw"] = question
+        office.worker.resolver.active_lookups[b"gw"] = question
         rests.append(office.worker.max_sleep_s())
-        office.worker.resolver.running.clear()
+        office.worker.resolver.active_lookups.clear()
         office.order(WorkerCommand.DRAIN)
         rests.append(office.worker.max_sleep_s())
     assert rests == [IDLE_SECONDS, IDLE_SECONDS, seconds, *[IDLE_SECONDS] * 3]

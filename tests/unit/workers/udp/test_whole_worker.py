@@ -110,7 +110,7 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(office, is_told):
         for data in requests:
             worker.loop.inbox.push(0, phone.sockaddr, 0, data)
         worker.resolver.queries += 2
-        child._ready = lambda: beats.append(None)
+        child._report_ready = lambda: beats.append(None)
         office.places.set_command(0, WorkerCommand.LEAVE)
         os.eventfd_write(child.stop_fd, 1)
         yield [(child.stop_fd if is_told else child.parent_fd, select.EPOLLIN)]
@@ -130,14 +130,16 @@ def test_worker_serves_until_told_to_leave_or_supervisor_exits(office, is_told):
     assert beats or not is_told, "each look at its orders is a sign of life"
     found = child.tables.location.count, office.counted(ids.DNS_QUERIES)
     assert found == ((200, 2) if is_told else (0, 0))
-    assert worker.lifecycle.bell.poll(0) == [] or not is_told, "else it would never sleep again"
+    assert worker.lifecycle.supervisor_poll.poll(0) == [] or not is_told, (
+        "else it would never sleep again"
+    )
 
 
 def test_worker_is_ready_after_storage_and_runs_without_gc(office, monkeypatch):
     child, steps = office.child, []
     child.config = with_setting(child.config, "workers", "memory_mb", 16_000)
     monkeypatch.setattr("workers.udp.process.wait_for_storage_ready", steps.append)
-    child._ready = lambda: steps.append((gc.isenabled(), gc.get_freeze_count() > 0))
+    child._report_ready = lambda: steps.append((gc.isenabled(), gc.get_freeze_count() > 0))
     office.places.set_command(0, WorkerCommand.LEAVE)
 
     def act() -> None:
@@ -182,7 +184,7 @@ def test_overloaded_worker_still_handles_dns_and_media_relay_sockets(office, by_
 
     worker.on_socket_event = hear
     worker.worker.internal_messages[99] = another_comes
-    worker.loop.sockets[0].siblings = SimpleNamespace(divert_if_not_local=another_comes)
+    worker.loop.sockets[0].anycast_router = SimpleNamespace(divert_if_not_local=another_comes)
     worker.watch_socket(server := os.eventfd(1), True, False)
     office.order(WorkerCommand.SERVE)
     for _ in range(BATCH):
@@ -216,7 +218,7 @@ def test_closed_nameserver_port_fails_lookup_at_once(child):
 
 def test_worker_has_handler_for_every_internal_message(office):
     heard = office.worker.worker.internal_messages
-    to_others = {"CLUSTER_COMMAND", "ROWS", "EVENT", "AUTH_DROP", "ANYCAST_DATAGRAM"}
+    to_others = {"CLUSTER_COMMAND", "ROWS", "EVENT", "EVENTS", "AUTH_DROP", "ANYCAST_DATAGRAM"}
     # it has no database, connections or anycast peers
     by_databases = {"DURABLE", "CREDENTIALS", "RELOAD_LIST", "SYNC_LISTS"}
     unheard = {each.name for each in InternalMessage if each not in heard}
@@ -269,7 +271,9 @@ def test_each_counter_is_incremented_once_per_request(office):
     office.worker.loop.inbox.push(0, phone.sockaddr, 0, second)  # handed over by another worker
     office.worker.loop.run_iteration()
     assert office.statistics() == dict.fromkeys(each, 2) | received | {"sipherd:handed_in": 1}
-    assert office.counted(measures.RECEIVED_METHOD + measures.METHODS.index("REGISTER")) == 2
+    assert (
+        office.counted(measures.RECEIVED_BY_METHOD_COLUMN + measures.METHODS.index("REGISTER")) == 2
+    )
 
 
 def test_worker_checks_overload_and_traces_each_second(office):
@@ -283,7 +287,7 @@ def test_worker_checks_overload_and_traces_each_second(office):
 def test_worker_runs_periodic_tasks_while_serving_and_clears_old_filter(office):
     worker, done = office.worker, []
     worker.periodic_tasks = SimpleNamespace(run_due_jobs=lambda: done.append("work"))
-    worker.trimmer = SimpleNamespace(record_transaction_count=done.append)
+    worker.memory_trimmer = SimpleNamespace(record_transaction_count=done.append)
     # left by a killed worker
     attach_socket_filter(office.child.sockets[0][0], build_shedding_filter(1, 65_536))
     office.order(WorkerCommand.SERVE)
@@ -469,7 +473,7 @@ def test_worker_answers_datagram_on_neighbours_socket(office):
         office.child.neighbours, own = [[theirs.fileno()]], office.phone.getsockname()[1]
         worker = office.worker = UdpWorker(office.child)
         office.order(WorkerCommand.SERVE)
-        worker.neighbours.update_watch(serves=True)
+        worker.neighbours.update_watch(is_serving=True)
         office.phone.sendto(build_register("u", own, domain="example.com"), theirs.getsockname())
         worker.loop.wait_for_events(worker.poller.poll), worker.loop.run_iteration()
     assert parse(office.phone.recv(4_096)).status == 200
@@ -520,7 +524,7 @@ def test_udp_size_limit_applies_only_with_tcp_listener(child, by, udp_bytes, lim
                 data, address_with_transport(SOMEWHERE, WS, 7), FIRST_STREAM_LISTENER
             )
         worker.loop.send_outbox()
-        byes = measures.SENT_METHOD + measures.METHODS.index("BYE")
+        byes = measures.SENT_BY_METHOD_COLUMN + measures.METHODS.index("BYE")
         assert [worker.loop.counters.get(each) for each in (byes, ids.SEND_ERRORS)] == [2, 2]
     child.stream_tables.stop_listening()
 
