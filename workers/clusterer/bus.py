@@ -31,7 +31,7 @@ RECONNECT_MS: Final = 100
 MAX_RECONNECT_MS: Final = 200  # short, so that a returning node is connected at once
 # Connect timeout. TCP's own backoff doubles up to minutes, which would hide that a link has
 # recovered.
-CONNECT_TIMEOUT_MS: Final = 500
+CONNECT_TIMEOUT_MS: Final = 1_000
 TCP_ACK_TIMEOUT_MS: Final = 3_000  # a connection is dead if data stays unacknowledged this long
 HANDSHAKE_TIMEOUT_MS: Final = 3_000  # a connection that has not authenticated by then is closed
 TCP_KEEPALIVE_OPTIONS: Final = (10, 3, 3)  # idle seconds, probe interval in seconds, probe count
