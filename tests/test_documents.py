@@ -190,7 +190,7 @@ def test_the_whole_first_policy_api_is_documented(name):
 
 
 EXAMPLES = re.findall(r"^```python\n(.*?)^```", POLICY, re.MULTILINE | re.DOTALL)
-SMALLEST, VOICEMAIL, HEADERS, WEB = range(4)
+SMALLEST, VOICEMAIL, HUNT_GROUP, HEADERS, WEB = range(5)
 KIT_EXAMPLE = re.findall(r"^```py\n(.*?)^```", POLICY, re.MULTILINE | re.DOTALL)[-1]
 
 

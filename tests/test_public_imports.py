@@ -44,15 +44,13 @@ def test_policies_may_copy_a_target():
     assert copy.copy(target_for(b"sip:a@b")).uri == b"sip:a@b"
 
 
-def test_every_import_in_the_manual_examples_and_converter_is_listed():
+def test_every_import_in_the_manual_and_the_examples_is_listed():
     root = Path(__file__).parents[1]
     listed = {(module, name) for line in LINES for module, name in imported_names(line)}
     files = [*root.glob("docs/*.md"), *root.glob("conf/**/*.py")]
     text = "\n".join(path.read_text() for path in files)
-    for path in root.glob("workers/convert/*.py"):
-        text += "\n" + "\n".join(re.findall(r'"(from \S+ import [\w, ]+)"', path.read_text()))
     used = set(imported_names(text))
-    assert ("proxy.routing.server", "every") in used
+    assert ("proxy.routing.request", "Request") in used
     assert used <= listed
 
 

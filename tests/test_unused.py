@@ -28,30 +28,34 @@ USED_ELSEWHERE = {
         "partition_name",
     },
     "dialog fields that are read in place, or only by tests": {
-        "end_reason_text", "ended_at_ms", "media_relay_state", "rejected_by", "sent_number",
+        "end_reason_text", "ended_at_ms", "lifetime_s", "media_relay_state", "sent_number",
+    },
+    "fields of the CDR type": {
+        "billed_to", "hung_up", "refused_by", "setup_time",
     },
     "fields that are set by their names": {
-        "invite_branch_hash", "last_reinvite", "return_reinvite_cseq", "sdp_origins",
+        "last_reinvite", "return_reinvite_cseq", "sdp_origins",
         "target_reinvite_cseq", "timerec", "transferor_hold_cseq",
     },
     "fields of a tuple that is unpacked or only built": {
         "all_processes_percent", "argparse_options", "expected_version", "is_preconfigured",
-        "modparam_lines", "other_changed_records", "step_name", "subscribe_cseq",
+        "modparam_lines", "other_changed_records", "subscribe_cseq",
         "workers_percent",
     },
     "only tests use them": {
+        "STIMULI_BY_MACHINE", "rejected_lookup_count",
         "CALLEE", "COUNT", "check_table", "cluster_total", "corruption_count", "counter_totals",
-        "end_position", "fingerprints", "from_sockaddr", "get_usage", "highest_nonce_count",
+        "fingerprints", "from_sockaddr", "get_usage", "highest_nonce_count",
         "json_text", "notify_status", "outstanding_query_count", "pipe_count", "read_aor",
         "recovered_slot_count", "refresh_updates", "remaining_state", "retransmission_count",
-        "secret_hash_count", "set_fingerprint", "sockets_to_watch", "start_lines", "used_nc_bitmap",
+        "secret_hash_count", "set_fingerprint", "sockets_to_watch", "used_nc_bitmap",
         "version_counter", "versions_by_aor", "via_span", "written_at_ms",
     },
 }
 # fmt: on
 # Statistics that are addressed by index, and tables for the compiled modules.
 USED_BY_INDEX = re.compile(
-    r"(SL|TM)_\dXX_\w+|REFUSALS_\w+|NAME_(SLOT|TEXT|CASE|COMPACT_HEADER_NAMES)"
+    r"(SL|TM)_\dXX_\w+|REFUSALS_\w+|HEADER_(ID_BY_(COMPACT|HASH)|NAME_(CASE_BITS|LENGTHS|TEXTS))"
 )
 
 

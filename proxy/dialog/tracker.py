@@ -123,8 +123,7 @@ class DialogTracker:
                         return make_dialog(store, key, payload, stamp)
                     did, flags = read_dialog_id(payload), flags | RESTARTED
                 elif payload[AT_STATE] != DELETED:
-                    beside = True  # a live call must never be overwritten
-                    stamp = 0
+                    beside, stamp = True, 0  # a live call must never be overwritten
                 elif get_u32(payload, AT_FLAGS) & CDR_WRITTEN:
                     pass  # a tombstone can be overwritten
                 elif self._move_ended_dialog(key, payload, stamp):
@@ -132,18 +131,9 @@ class DialogTracker:
                 else:
                     break
             made = self._build_record(
-                invite,
-                did,
-                payload,
-                branch,
-                socket,
-                flags,
-                lifetime,
-                source,
-                real_address,
-                tag,
+                invite, did, payload, branch, socket, flags, lifetime, source, real_address, tag,
                 extensions,
-            )
+            )  # fmt: skip
             place = key + b"\0" + format_dialog_id(made) if beside else key
             stamp = store.commit_record(place, stamp, made)
             if stamp > WRITE_FAILED:
@@ -261,9 +251,8 @@ class DialogTracker:
             elif get_u64(old_record, AT_CREATED) >= created:
                 created = get_u64(old_record, AT_CREATED) + 1
         if store.clock_step_ms():
-            extensions += encode_pairs(
-                [(START_STEP_FIELD, encode_clock_step(store.clock_step_ms()))]
-            )
+            step = encode_clock_step(store.clock_step_ms())
+            extensions += encode_pairs([(START_STEP_FIELD, step)])
         return new_dialog_record(
             did,
             store.clock.next_version(store.wall_ms, floor),

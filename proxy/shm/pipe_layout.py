@@ -50,8 +50,7 @@ LOCK_OFFSET: Final = layout.HEADER_BYTES
 HASH_INDEX_OFFSET: Final = LOCK_OFFSET + layout.CACHE_LINE_BYTES
 DELETED_INDEX_MARKER: Final = 0xFFFFFFFF  # in place of entry + 1: deleted, continue the search
 
-# Field offsets within an entry.
-IN_USE_OFFSET: Final = 0
+# Field offsets within an entry, whose first word says whether it is in use.
 NAME_LENGTH_OFFSET: Final = 4
 ALGORITHM_OFFSET: Final = 8
 DROP_RATE_OFFSET: Final = 12  # FEEDBACK: hundredths of a percent

@@ -375,9 +375,7 @@ def _read_headers(message: Message, p: bytes, i: int, end: int) -> int:
             if message._first[number]:
                 if (SINGLETON_BITS >> number) & 1:
                     return -1  # normalisation drops identical duplicates
-                message._next[message._last[number] - 1] = (
-                    count  # link from the header's previous line
-                )
+                message._next[message._last[number] - 1] = count  # link from its previous line
             else:
                 message._first[number] = count
                 seen |= one << number

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from proxy.cluster.merge import RECORD_HEADER_STRUCT, TOMBSTONE
 from proxy.dialog.layout import AT_CREATED, AT_OWNER_NODE, AT_VERSION
+from proxy.dialog.outcome import answer_rank, end_rank
 from proxy.dialog.record import read_dialog_id
 from proxy.dialog.replica import cdr_progress_rank, is_dialog_tombstone
 from proxy.registrar.binding import Binding, decode
@@ -59,6 +60,8 @@ def _dialog(body: bytes) -> State:
     rank = (
         get_u64(body, AT_CREATED),
         read_dialog_id(body),
+        answer_rank(body),
+        0 if answer_rank(body) else end_rank(body),  # an answered call ends leg by leg
         cdr_progress_rank(body),
         version,
         owner,

@@ -139,7 +139,7 @@ def test_statistics_keep_their_names_and_columns() -> None:
         "OVER_CALL_LIMIT",
         "OVER_CPS_LIMIT",
         "RESPONSE_TIMEOUTS",
-        "OTHER_CODES",
+        "OTHER_STATUS_FAILURES",
     ]
     assert [getattr(gateway_table, name) for name in counts] == list(range(8))
     assert (measures.PROCESSING_TIME_COLUMN - first, measures.END_COLUMN - first) == (1_245, 1_320)

@@ -109,6 +109,10 @@ class ScriptAnalysis:
                         self._assigned_values.get(function, {}).update(
                             {each: [] for each in node.names}
                         )
+        self._infer_parameter_types()
+
+    def _infer_parameter_types(self) -> None:
+        """Propagate the types of arguments to parameters until nothing changes."""
         inside: dict[ast.AST, list[ast.Call]] = {}
         for call in self.calls:
             for scope in self.enclosing_scopes(call):

@@ -119,9 +119,8 @@ class UdpWorker:
             child.readers,
             self.resolver,
         )
-        faults = self.worker.registrar.error_counts
         self.counter_publisher = WorkerCounterPublisher(
-            counters, self.layer, self.resolver, faults, sockets
+            counters, self.layer, self.resolver, self.worker.registrar.error_counts, sockets
         )
         self.lifecycle = WorkerLifecycle(
             child,

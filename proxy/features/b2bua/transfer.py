@@ -442,27 +442,23 @@ class Transfer(TimerOwner):
 
     def bridge_calls(self) -> None:
         """Bridge the transferee's and the target's dialog records; this is idempotent."""
-        dialog, transfer_state = self.load_dialog_and_state()
-        if dialog is None or transfer_state is None:
+        dialog, state = self.load_dialog_and_state()
+        if dialog is None or state is None:
             return
         moved, new = (
-            transferee_party(dialog, transfer_state),
-            self.bridges.load_dialog(transfer_state.target_call_key),
+            transferee_party(dialog, state),
+            self.bridges.load_dialog(state.target_call_key),
         )
         other = self.bridges.load_dialog(moved.key)
         if new is None or other is None or not (new.is_live and other.is_live):
-            self.target_tag = transfer_state.target_call_tag
+            self.target_tag = state.target_call_tag
             self.abort_after_answer(b"487 Request Terminated")
             return
-        is_caller = bool(
-            transfer_state.target_is_caller
-        )  # whether the target is the caller in its dialog
-        ours = CallEnd(
-            transfer_state.target_call_key, new.did, transfer_state.target_call_tag, not is_caller
-        )
+        is_caller = bool(state.target_is_caller)  # in the target's own dialog
+        ours = CallEnd(state.target_call_key, new.did, state.target_call_tag, not is_caller)
         counts = (
             _last_cseqs(other, moved.tag, moved.is_caller),
-            _last_cseqs(new, transfer_state.target_call_tag, is_caller),
+            _last_cseqs(new, state.target_call_tag, is_caller),
         )
         flags = MEDIA if is_media_anchored(new) or is_media_anchored(other) else 0
         there = BridgeEndpoint(ours, new.record().unique_did.encode(), flags)
@@ -470,8 +466,8 @@ class Transfer(TimerOwner):
         new.edit_record(
             partial(self._link_record, call_end=ours, partner=here, cseq_pairs=counts[::-1])
         )
-        if transfer_state.is_attended:
-            new.edit_record(partial(_store_consultation_final_step, transfer_state=transfer_state))
+        if state.is_attended:
+            new.edit_record(partial(_store_consultation_final_step, transfer_state=state))
         if moved.key != self.key:
             other.edit_record(
                 partial(
@@ -479,17 +475,14 @@ class Transfer(TimerOwner):
                 )
             )
 
-        def note(record: DialogRecord, transfer_state: TransferState) -> bool:
-            if not _apply_transfer_event(transfer_state, TransferEvent.LEGS_BRIDGED):
+        def note(record: DialogRecord, state: TransferState) -> bool:
+            if not _apply_transfer_event(state, TransferEvent.LEGS_BRIDGED):
                 return False
-            transfer_state.target_sdp = b""
-            if transfer_state.is_attended:  # the consultation call's worker sends the ACK
-                transfer_state.transferee_sdp, transfer_state.target_ack_cseq = b"", 0
+            state.target_sdp = b""
+            if state.is_attended:  # the consultation call's worker sends the ACK
+                state.transferee_sdp, state.target_ack_cseq = b"", 0
             gone = CallEnd(
-                record.key,
-                dialog.did,
-                transfer_state.callee_tag,
-                bool(transfer_state.transferor_is_caller),
+                record.key, dialog.did, state.callee_tag, bool(state.transferor_is_caller)
             )
             if moved.key == self.key:
                 self._link_record(record, gone, there, counts)
@@ -503,8 +496,8 @@ class Transfer(TimerOwner):
 
         if self.update_stored_state(note):
             self.worker.counters.add(TRANSFERS_JOINED, 1)
-        if transfer_state.is_attended:
-            self.bridges.notify_owning_worker(transfer_state.target_call_key)
+        if state.is_attended:
+            self.bridges.notify_owning_worker(state.target_call_key)
         self.complete_transfer()
 
     def _link_record(

@@ -56,8 +56,7 @@ INITIAL_REQUEST = b"n"  # an initial or out-of-dialog request
 def build_hidden_request(
     relay: Relay, target: Target, branch: bytes, listener: int, breadth: int
 ) -> bytes:
-    """Build a branch's request like `Relay.build_branch_request`, then remove the topology
-    information.
+    """Build a branch's request like `Relay.build_branch_request`, then hide the topology.
 
     The removed data is encrypted into our Via and comes back in the response.
     """
@@ -98,13 +97,8 @@ def build_hidden_request(
         )
         timer = parse_session_timer(came, b"uas") if hiding_state.has_timers else None
         asked = b"" if timer is None else timer.encode()
-        texts = [
-            kind + encode_id_translation(there, to_callee),
-            below,
-            asker,
-            asked,
-            *hiding_state.to_fields(),
-        ]
+        translation = kind + encode_id_translation(there, to_callee)
+        texts = [translation, below, asker, asked, *hiding_state.to_fields()]
         secret = encrypt_token(signer, message.branch, texts, True)
         changes[top] = message.value(top) + b";th=" + secret
     if there.call_id_prefix or there.is_b2bua:
