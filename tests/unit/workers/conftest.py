@@ -4,6 +4,7 @@ log.
 
 from __future__ import annotations
 
+import os
 import socket
 import struct
 import time
@@ -61,3 +62,11 @@ def pauses(monkeypatch: pytest.MonkeyPatch) -> list[None]:
         ChildProcessContext, "heartbeat_and_yield", lambda child: made.append(pause(child))
     )
     return made
+
+
+@pytest.fixture(autouse=True)
+def _restore_scheduling_policy():
+    """Undo SCHED_BATCH, which a storage process under test sets on the test's own process."""
+    policy = os.sched_getscheduler(0)
+    yield
+    os.sched_setscheduler(0, policy, os.sched_param(0))

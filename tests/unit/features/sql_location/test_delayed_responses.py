@@ -161,7 +161,9 @@ def test_only_request_with_rejected_row_gets_500():
         if position == 2:
             RejectedWriteLog(place.rejected_writes.page).add([1, aor_change_hash(AOR, version)], 3)
     # The replacement storage process rejects another user's change with the same version.
-    RejectedWriteLog(place.rejected_writes.page).add([aor_change_hash(b"bob@example.com", version)], 3)
+    RejectedWriteLog(place.rejected_writes.page).add(
+        [aor_change_hash(b"bob@example.com", version)], 3
+    )
     ring.durable = 3
     place.send_responses_once_stored()
     assert [request.answers for request in requests] == [
