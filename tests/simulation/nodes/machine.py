@@ -178,7 +178,7 @@ class SimulatedSocket(_load_python_socket()):  # type: ignore[misc]
     def __del__(self) -> None:
         pass
 
-    def _take(self, limit: int, now_ns: int) -> list[tuple[int, bytes, bytes]]:
+    def _read_datagrams(self, limit: int, now_ns: int) -> list[tuple[int, bytes, bytes]]:
         return [(now_ns, *self._queue.popleft()) for _ in range(min(limit, len(self._queue)))]
 
     def _send(self, data: bytes, name: Any) -> None:
