@@ -85,8 +85,8 @@ class ValgrindCounter:
 class UnusedResolver:
     """A DNS resolver stub that is never queried."""
 
-    running: Final[dict[int, Any]] = {}
-    waiting: Final[dict[int, Any]] = {}
+    active_lookups: Final[dict[int, Any]] = {}
+    lookups_by_query: Final[dict[int, Any]] = {}
 
 
 class WorkerBenchmark:
