@@ -20,3 +20,5 @@ cpdef Message restore_response_cseq(DialogTracker tracker, Message response)
 @cython.locals(leg=Py_ssize_t, draft=bytearray)
 cpdef bytearray _with_initial_cseq_shift(
     bytes tag, unsigned int received, unsigned int sent, bytes record)
+@cython.locals(record=bytes)
+cdef _store_shift_from_route(Relay relay, Dialog dialog)

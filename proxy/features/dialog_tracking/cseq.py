@@ -10,11 +10,22 @@ from functools import partial
 
 import cython
 
-from proxy.core.cseq import increase_cseq, outgoing_cseq, response_with_cseq
+from proxy.core.cseq import (
+    CSEQ_SHIFT_PARAM,
+    increase_cseq,
+    outgoing_cseq,
+    read_cseq_shift,
+    response_with_cseq,
+)
 from proxy.core.relay import Relay
 from proxy.dialog.cseq_shift import forwarded_cseq, original_cseq
 from proxy.dialog.dialog import UNREPLICATED_STAMP, Dialog
-from proxy.dialog.layout import LEG_CSEQ_SHIFT_BASE, LEG_GENERATED_CSEQ, LEG_PREV_CSEQ_SHIFT
+from proxy.dialog.layout import (
+    AT_INVITE_CSEQ,
+    LEG_CSEQ_SHIFT_BASE,
+    LEG_GENERATED_CSEQ,
+    LEG_PREV_CSEQ_SHIFT,
+)
 from proxy.dialog.record import find_leg_offset
 from proxy.dialog.tracker import DialogTracker
 from proxy.limits.bounds import MAX_CSEQ
@@ -31,6 +42,8 @@ UNVERIFIED_CSEQ_GAP = 1_000  # more than the pings of several hours
 def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
     """Shift an in-dialog request's CSeq to the number that its receiver expects."""
     message = relay.message
+    if dialog.from_caller and CSEQ_SHIFT_PARAM in relay.tokens:
+        _store_shift_from_route(relay, dialog)
     number = forwarded_cseq(
         dialog.encoded_record, dialog.callee_leg_offset, not dialog.from_caller, message.cseq
     )
@@ -47,6 +60,18 @@ def shift_request_cseq(relay: Relay, dialog: Dialog) -> None:
         )
         for index, value in shift_cseq_references(message, as_sent).items():
             changes.set_line_value(index, value)
+
+
+def _store_shift_from_route(relay: Relay, dialog: Dialog) -> None:
+    """Store the CSeq shift that our Route carries, unless the dialog has one.
+
+    It has none if the 2xx passed a node that lacked the record, as in a split brain.
+    """
+    record = dialog.encoded_record
+    if not get_u32(record, dialog.callee_leg_offset + LEG_GENERATED_CSEQ):
+        received, shift = get_u32(record, AT_INVITE_CSEQ), read_cseq_shift(relay.tokens)
+        if shift and received + shift <= MAX_CSEQ:
+            record_initial_cseq_shift(dialog, relay.message.to_tag, received, received + shift)
 
 
 def raise_cseq_of_unverified_bye(relay: Relay, dialog: Dialog) -> None:

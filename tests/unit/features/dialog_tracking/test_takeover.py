@@ -506,10 +506,10 @@ def test_hold_waits_for_the_record_instead_of_getting_403(node: Node) -> None:
 def test_hold_is_denied_if_the_record_does_not_arrive(node: Node, state, early) -> None:
     _, answer, _ = answer_through_peer(node, f"<sip:+4930@{NORTH}>")
     node.cluster.set_peer_state(state)
-    serial = node._serial
+    serial = node._request_serial
     assert summary(node.follow_up(answer, "INVITE")) == early
     node.advance(7.5)
-    node._serial = serial  # the same branch and CSeq: a retransmission
+    node._request_serial = serial  # the same branch and CSeq: a retransmission
     assert summary(node.follow_up(answer, "INVITE")) == ["403"]
 
 
@@ -547,3 +547,18 @@ def test_invite_that_the_peer_may_not_learn_of_gets_100_at_once(node: Node, stat
     node.cluster.set_peer_state(state)
     sent = node.request("INVITE", "sip:bob@example.com")
     assert [each.message.status for each in sent if not each.message.is_request] == statuses
+
+
+def test_route_gives_the_carriers_cseq_to_a_record_that_missed_the_answer(node: Node) -> None:
+    (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
+    (answer,) = responses(node.answer(invite, 200, headers={"Contact": f"<sip:{NORTH}>"}))
+    node.follow_up(answer, "ACK")
+
+    def forget_shift(record) -> bool:
+        record.callees[0].generated_cseq = 0
+        return True
+
+    assert node.dialog.edit_record(forget_shift)
+    (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
+    callers_cseq = answer.message.cseq + node._request_serial
+    assert bye.message.cseq == callers_cseq + 1
