@@ -72,7 +72,6 @@ from proxy.dialog.states import DialogState
 from proxy.dialog.sweep import DialogSweep
 from proxy.dialog.tracker import DialogTracker
 from proxy.features.dialog_tracking.call_tracker import CallTracker
-from proxy.features.dialog_tracking.setup_state import SETUP_STATE_FIELD
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.shm.cluster_page import SharedClusterState
 from proxy.shm.flows import FlowTable, FlowTables
@@ -513,7 +512,7 @@ def format_fields(part: DialogRecord | Leg, began_ms: int) -> str:
     for each in fields(part):
         value = getattr(part, each.name)
         if each.name == "unknown":  # the stored setup state is binary, and has its own tests
-            value = [field for field in value if field[0] != SETUP_STATE_FIELD]
+            value = [field for field in value if field[0] != b"branches"]
         if not value or each.name in OMITTED_FIELDS:
             continue
         if each.name.endswith("_ms"):
