@@ -8,7 +8,7 @@ import json
 import os
 import time
 from collections.abc import Awaitable, Callable
-from select import select
+from select import POLLIN, poll
 from struct import unpack_from
 from typing import Any
 
@@ -136,8 +136,10 @@ def test_process_sleeps_until_worker_sends_request(play):
     async def ask(asker: HttpLookupService, url: str) -> None:
         asker.drain_mailbox()
         assert asker.mailbox.put(HttpLookupRequest(1, 1, 30_000, f"{url}5").encode())
+        wakeups = poll()
+        wakeups.register(asker.mailbox.eventfd, POLLIN)
         for is_woken in (True, False):
-            assert bool(select([asker.mailbox.eventfd], [], [], 0)[0]) == is_woken
+            assert bool(wakeups.poll(0)) == is_woken
             asker.drain_mailbox()
         await finish_queries(asker)
 

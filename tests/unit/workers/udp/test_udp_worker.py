@@ -603,9 +603,8 @@ def test_ringing_leg_of_crashed_worker_is_marked_lost(child, tmp_path):
         for invite in invites:
             dialog = office.worker.worker.dialogs.match_invite(invite, invite.branch)
             assert [leg.flags & LEG_LOST for leg in dialog.record().callees] == [LEG_LOST]
-        assert office.worker.worker.features[CallTracker].bridges.resume.func is resume_transfer, (
-            "and transfers go on"
-        )
+        bridges = office.worker.worker.features[CallTracker].bridges
+        assert bridges.resume_transfer.func is resume_transfer, "transfers are resumed too"
 
 
 def test_tag_takeover_resumes_stored_requests_at_once(child, tmp_path, monkeypatch):
