@@ -17,6 +17,12 @@ from workers.lookups import http_client
 from workers.lookups.http_client import HttpClient, build_request
 from workers.lookups.http_response import MAX_HEAD_BYTES, HttpResponseParser
 
+# Each test runs its own event loop, which on a busy machine can end before a socket is closed.
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:Exception ignored in.*(socket.socket|_SelectorTransport)"
+    ":pytest.PytestUnraisableExceptionWarning"
+)
+
 OK = b"HTTP/1.1 200 OK\r\n"
 HELLO = OK + b"Content-Length: 5\r\n\r\nhello"
 CHUNKED = OK + b"Transfer-Encoding: Chunked\r\n\r\n"

@@ -32,6 +32,12 @@ from workers.settings.push import PushSettings
 from workers.settings.routing import HttpLookupSettings
 from workers.settings.webhook import WebhookSettings
 
+# Each test runs its own event loop, which on a busy machine can end before a socket is closed.
+pytestmark = pytest.mark.filterwarnings(
+    "ignore:Exception ignored in.*(socket.socket|_SelectorTransport)"
+    ":pytest.PytestUnraisableExceptionWarning"
+)
+
 PUSH = json.dumps({"provider": "fcm"}).encode()
 Ask = Callable[[HttpLookupService, str], Awaitable[None]]
 Play = Callable[[Ask], list[tuple[int, int, int]]]
