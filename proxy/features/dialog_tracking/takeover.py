@@ -236,7 +236,7 @@ class CallTakeover:
         if state is None:
             return False
         is_dropped = state.owner != self.owner
-        if not is_dropped and self._may_miss_responses() and self._resumable_state(dialog):
+        if not is_dropped and self._may_continue_on_peer(dialog) and self._resumable_state(dialog):
             is_ringing = fork.server.datagram.startswith(b"SIP/2.0 18")
             is_dropped = not (is_ringing and dialog.key in self.probed_keys)
         if not is_dropped and self._is_awaiting_peer_resync() and self._resumable_state(dialog):
@@ -244,6 +244,15 @@ class CallTakeover:
         if is_dropped and (state.owner == self.owner or state.owner[0] != rules.node):
             self.dropped_keys.add(dialog.key)
         return is_dropped
+
+    def _may_continue_on_peer(self, dialog: Dialog) -> bool:
+        """Return True if an unreachable peer may be receiving the messages of a call.
+
+        A call without a sharing tag uses this node's own address, which no peer takes over. Its
+        timeouts therefore take effect even if this node may be cut off.
+        """
+        has_tag = bool(read_dialog_string(dialog.encoded_record, SHARING_TAG))
+        return self._may_miss_responses() if has_tag else self.store.is_split()
 
     def _may_miss_responses(self) -> bool:
         """Return True if responses may be getting lost, or reaching a peer that is unreachable."""

@@ -383,6 +383,14 @@ def test_cut_off_node_probes_once_and_then_waits(node: Node) -> None:
     assert summary(node.tick() + node.advance(1.6))[-1] == f"INVITE {VOICEMAIL}"
 
 
+def test_cut_off_node_times_out_a_call_without_a_sharing_tag(node: Node) -> None:
+    """No peer can continue a call at this node's own address, so the caller must not wait."""
+    node.takeover.store.rules = DialogTrackingSettings(replicated=True)
+    node.ring("bob")
+    node.cluster.set_peer_state(PEERS_CUT_OFF)
+    assert summary(node.advance(21))[:2] == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
+
+
 def test_ring_timeout_takes_effect_if_the_phone_responds_to_the_probe(node: Node) -> None:
     invite = node.ring("bob")
     node.cluster.set_peer_state(PEERS_CUT_OFF)
