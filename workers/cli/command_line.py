@@ -193,10 +193,12 @@ def check(config: Path) -> None:
             print(f"{config}: {sentence}.")
     from workers.settings.cluster_rules import find_cluster_config_warnings
     from workers.settings.file_access import missing_hold_music_warnings, unreadable_file_warnings
+    from workers.settings.node import guessable_secret_warnings
     from workers.settings.stir import stir_warnings
     from workers.supervisor.sockets import is_local_address
 
     found = [
+        *guessable_secret_warnings(settings.node),
         *find_cluster_config_warnings(settings),
         *script_config_warnings(script, file, settings),
         *missing_hold_music_warnings(settings),

@@ -1,6 +1,7 @@
 """Settings for the node's identity, listeners, worker processes, log and metrics."""
 
 import re
+from collections.abc import Iterator
 from itertools import chain
 from pathlib import Path
 from typing import Annotated, Literal, Self
@@ -27,6 +28,12 @@ from workers.settings.value_types import (
 )
 
 METRICS_PORT = 9090
+# Every secret that the manual or the examples show, or showed in a released version.
+PUBLISHED_SECRETS = (
+    "change me to something long and random",
+    "a secret of this example, replace it",
+    "a long word that both servers know",
+)
 
 
 class NodeSettings(Section):
@@ -45,11 +52,11 @@ class NodeSettings(Section):
 
     secret: Annotated[
         StrictStr | None,
-        Field(min_length=16, examples=["change me to something long and random"]),
+        Field(min_length=16, examples=[PUBLISHED_SECRETS[0]]),
     ] = None
     """Key for signing Via branches and Record-Route headers; use the same on all nodes of a
-    cluster. If omitted, the first start generates one in `runtime_dir`. After a change, in-dialog
-    requests of established calls are rejected.
+    cluster, for example from `openssl rand -hex 32`. If omitted, the first start generates one in
+    `runtime_dir`. After a change, in-dialog requests of established calls are rejected.
     """
 
     runtime_dir: Annotated[
@@ -208,3 +215,12 @@ class MetricSettings(Section):
     """Custom counters for the policy: `count("from_abroad")` increments the statistic
     `policy:from_abroad`.
     """
+
+
+def guessable_secret_warnings(node: NodeSettings) -> Iterator[str]:
+    """Yield a warning if others can guess `[node] secret`, and so forge Route headers."""
+    remedy = "replace it with the output of `openssl rand -hex 32`"
+    if node.secret in PUBLISHED_SECRETS:
+        yield f"[node] secret is a published example, so anyone can forge Route headers: {remedy}"
+    elif node.secret is not None and node.secret.startswith(("env:", "file:")):
+        yield f"[node] secret is used as written, and not read from env: or file:; {remedy}"
