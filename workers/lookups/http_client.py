@@ -1,32 +1,37 @@
 """An HTTP/1.1 client for the lookups of policies, with persistent connections.
 
-A request on an open connection needs no task and no coroutine, which would cost more than the rest
-of a call. The client follows no redirects, keeps no cookies, uses no proxy and does not decompress.
+A request on an open connection needs no task, coroutine or asyncio timer, which would cost more
+than the rest of a call. The client follows no redirects, keeps no cookies, uses no proxy and does
+not decompress.
 """
 
 from __future__ import annotations
 
 import asyncio
 import re
+import socket
 import ssl
+import time
 from base64 import b64encode
 from collections.abc import Callable
-from functools import cache, lru_cache
-from typing import Any, Final, NamedTuple
+from contextlib import suppress
+from functools import lru_cache
+from math import inf
+from typing import Final, NamedTuple
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
+from workers.lookups.connector import MAX_KNOWN_SERVERS, Connector
 from workers.lookups.http_response import HttpResponseParser
 
 # idle connection lifetime: some web servers close theirs after 2 s
 IDLE_CONNECTION_TIMEOUT_S: Final = 1.5
 MAX_IDLE_CONNECTIONS: Final = 1_000
-ADDRESS_LIFETIME_S: Final = 10.0  # how long a host name is not resolved again
-MAX_KNOWN_ORIGINS: Final = 1_000
-HAPPY_EYEBALLS_DELAY_S: Final = 0.25  # RFC 8305 §5
-READ_BYTES: Final = 65_536
+MIN_TIMEOUT_CHECK_S: Final = 0.01  # requests that expire within this time share one check
+READ_BYTES: Final = 65_536  # more than a TLS record, so that OpenSSL holds back no decrypted bytes
 COMMON_HEADERS: Final = "User-Agent: sipherd\r\nAccept: */*\r\nAccept-Encoding: identity\r\n"
 _URL_PATTERN: Final = re.compile(r"(?is)(https?://[^/?#]*)([^#]*)")
 _NEEDS_ESCAPE: Final = re.compile(r"[^A-Za-z0-9%/?:@!$&'()*+,;=._~-]|%(?![0-9A-Fa-f]{2})")
+_WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 # Called with the status and the body; or with 0, b"" and a TimeoutError, OSError or ValueError.
 ResponseCallback = Callable[[int, bytes, Exception | None], None]
@@ -42,98 +47,125 @@ class Origin(NamedTuple):
 
 
 class Exchange:
-    """One HTTP request in progress, with its timeout and the callback for its response."""
+    """One HTTP request in progress, with its deadline and the callback for its response."""
 
-    def __init__(self, origin: Origin, request: bytes, callback: ResponseCallback) -> None:
+    def __init__(
+        self,
+        origin: Origin,
+        request: bytes,
+        callback: ResponseCallback,
+        deadline: float,
+        may_repeat: bool,
+    ) -> None:
         self.origin = origin
         self.request = request
-        self.callback: ResponseCallback | None = callback  # None once it has been called
-        self.may_repeat = False
-        self.timer: asyncio.TimerHandle | None = None
+        self.callback = callback
+        self.deadline = deadline
+        self.may_repeat = may_repeat
         self.connect_task: asyncio.Task[None] | None = None
         self.connection: HttpConnection | None = None
 
-    def finish(self, status: int, body: bytes, error: Exception | None) -> None:
-        """Pass the HTTP response or the error to the callback, unless it was called already."""
-        callback, self.callback = self.callback, None
-        if callback is not None:
-            if self.timer is not None:
-                self.timer.cancel()
-            self.timer = self.connect_task = self.connection = None
-            callback(status, body, error)
-
-    def time_out(self) -> None:
-        """Stop connecting or waiting, and report a TimeoutError."""
+    def abort(self) -> None:
+        """Stop connecting, or close the connection."""
         if self.connect_task is not None:
             self.connect_task.cancel()
         if self.connection is not None:
             self.connection.close()
-        self.finish(0, b"", TimeoutError())
 
 
-class HttpConnection(asyncio.BufferedProtocol):
+class HttpConnection:
     """A connection to a web server, which carries one HTTP request and response at a time."""
 
-    def __init__(self, client: HttpClient, origin: Origin) -> None:
+    def __init__(self, client: HttpClient, origin: Origin, sock: socket.socket) -> None:
         self.client = client
         self.origin = origin
-        self.transport: Any = None
+        self.sock = sock
+        self.is_open = True
+        self.unsent = b""  # the rest of a request that the socket has not accepted yet
         self.exchange: Exchange | None = None
         self.parser: HttpResponseParser | None = None  # None until the response begins
         self.idle_since = 0.0
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Store the transport."""
-        self.transport = transport
+        asyncio.get_running_loop().add_reader(sock.fileno(), self.on_readable)
 
     def send(self, exchange: Exchange) -> None:
         """Send a request."""
         self.exchange, self.parser, exchange.connection = exchange, None, self
-        self.transport.write(exchange.request)
+        self._write(exchange.request)
+        if self.unsent:
+            asyncio.get_running_loop().add_writer(self.sock.fileno(), self.on_writable)
 
-    def get_buffer(self, sizehint: int) -> memoryview:
-        """Return the buffer for the next read, which all connections share."""
-        return self.client.read_buffer
+    def on_writable(self) -> None:
+        """Send more of a request that did not fit into the socket's buffer."""
+        self._write(self.unsent)
+        if self.is_open and not self.unsent:
+            asyncio.get_running_loop().remove_writer(self.sock.fileno())
 
-    def buffer_updated(self, nbytes: int) -> None:
-        """Parse received bytes, and finish the exchange if its response is complete."""
-        exchange = self.exchange
-        if exchange is None:  # nothing was requested
-            self.close()
-            return
-        parser = self.parser = self.parser or HttpResponseParser(self.client.max_body)
+    def _write(self, data: bytes) -> None:
         try:
-            if not parser.feed(self.client.read_buffer[:nbytes].tobytes()):
+            self.unsent = data[self.sock.send(data) :]
+        except _WOULD_BLOCK:
+            self.unsent = data
+        except OSError:
+            self._on_connection_lost(False)
+
+    def on_readable(self) -> None:
+        """Read and parse received bytes, and finish the exchange if its response is complete."""
+        try:
+            data = self.sock.recv(READ_BYTES)
+        except _WOULD_BLOCK:
+            return
+        except OSError:
+            self._on_connection_lost(False)
+            return
+        exchange = self.exchange
+        if exchange is None or not data:
+            self._on_connection_lost(True)
+            return
+        if self.parser is None:
+            self.parser = HttpResponseParser(self.client.max_body)
+        parser = self.parser
+        try:
+            if not parser.feed(data):
                 return
         except ValueError as error:
             self.close()
-            exchange.finish(0, b"", error)
+            self.client.finish(exchange, 0, b"", error)
             return
         self.exchange = None
-        if parser.is_reusable and not self.transport.get_write_buffer_size():
+        if parser.is_reusable and not self.unsent:
             self.client.keep_idle(self)
         else:
             self.close()
-        exchange.finish(parser.status, parser.body, None)
+        self.client.finish(exchange, parser.status, parser.body, None)
 
-    def connection_lost(self, exc: Exception | None) -> None:
-        """Complete, retry or fail the HTTP request in progress when the connection closes."""
-        exchange, parser, self.exchange = self.exchange, self.parser, None
+    def _on_connection_lost(self, is_orderly: bool) -> None:
+        """Close the connection, and complete, retry or fail the HTTP request in progress."""
+        exchange, parser, client = self.exchange, self.parser, self.client
+        self.close()
         if exchange is None:
             return
-        if parser is not None and parser.ends_with_connection and exc is None:
-            exchange.finish(parser.status, parser.body, None)
+        if parser is not None and parser.ends_with_connection and is_orderly:
+            client.finish(exchange, parser.status, parser.body, None)
         elif parser is None and exchange.may_repeat:
             # The server has probably just closed an idle connection (RFC 9112 §9.3.1).
             exchange.may_repeat = False
-            self.client.connect(exchange)
+            client.connect(exchange)
         else:
-            exchange.finish(0, b"", ConnectionError("closed before the response was complete"))
+            error = ConnectionError("closed before the response was complete")
+            client.finish(exchange, 0, b"", error)
 
     def close(self) -> None:
-        """Close the connection at once, without calling the callback of a request in progress."""
-        self.exchange = None
-        self.transport.abort()
+        """Close the socket at once, without calling the callback of a request in progress."""
+        if not self.is_open:
+            return
+        loop = asyncio.get_running_loop()
+        loop.remove_reader(self.sock.fileno())
+        if self.unsent:
+            loop.remove_writer(self.sock.fileno())
+        self.is_open, self.exchange, self.unsent = False, None, b""
+        if isinstance(self.sock, ssl.SSLSocket):
+            _send_close_notify(self.sock)
+        self.sock.close()
 
 
 class HttpClient:
@@ -144,14 +176,14 @@ class HttpClient:
 
     def __init__(self, max_body: int) -> None:
         self.max_body = max_body
-        self.read_buffer = memoryview(bytearray(READ_BYTES))
-        self._idle_connections: dict[
-            Origin, list[HttpConnection]
-        ] = {}  # the last one was used last
+        self._connector = Connector()
+        self._connect_tasks: set[asyncio.Task[None]] = set()
+        self._exchanges: set[Exchange] = set()
+        self._timer: asyncio.TimerHandle | None = None  # for the earliest deadline
+        self._timer_at = inf
+        # in the order in which they became idle
+        self._idle_connections: dict[Origin, list[HttpConnection]] = {}
         self._idle_count = 0
-        self._last_address_by_origin: dict[
-            Origin, tuple[str, float]
-        ] = {}  # the last that worked, and its expiry
 
     def request(
         self,
@@ -167,92 +199,102 @@ class HttpClient:
         With `may_repeat`, the request is sent once more if the server closes without a response.
         """
         try:
-            exchange = Exchange(*build_request(url, body, content_type), callback)
+            origin, request = build_request(url, body, content_type)
         except ValueError as error:
             callback(0, b"", error)
             return
-        loop = asyncio.get_running_loop()
-        exchange.may_repeat = may_repeat
-        exchange.timer = loop.call_later(seconds, exchange.time_out)
-        idle = self._idle_connections.get(exchange.origin)
+        exchange = Exchange(origin, request, callback, time.monotonic() + seconds, may_repeat)
+        self._exchanges.add(exchange)
+        if exchange.deadline < self._timer_at:
+            self._set_timer(exchange.deadline)
+        idle = self._idle_connections.get(origin)
         while idle:
             connection = idle.pop()
             self._idle_count -= 1
-            if not connection.transport.is_closing():
+            if connection.is_open:
                 connection.send(exchange)
                 return
         self.connect(exchange)
+
+    def finish(self, exchange: Exchange, status: int, body: bytes, error: Exception | None) -> None:
+        """Pass a response or an error to the request's callback, unless it has been called."""
+        if exchange in self._exchanges:
+            self._exchanges.remove(exchange)
+            exchange.connect_task = exchange.connection = None
+            exchange.callback(status, body, error)
+
+    def _set_timer(self, deadline: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer_at = deadline
+        self._timer = asyncio.get_running_loop().call_at(deadline, self._on_timer)
+
+    def _on_timer(self) -> None:
+        """Fail the requests that are past their deadline with TimeoutError."""
+        now, earliest = time.monotonic(), inf
+        expired = []
+        for exchange in self._exchanges:
+            if exchange.deadline <= now:
+                expired.append(exchange)
+            else:
+                earliest = min(earliest, exchange.deadline)
+        self._timer, self._timer_at = None, inf
+        if self._exchanges:  # even if all have expired, because a callback may raise an exception
+            self._set_timer(now + MIN_TIMEOUT_CHECK_S if expired else earliest)
+        for exchange in expired:
+            exchange.abort()
+            self.finish(exchange, 0, b"", TimeoutError())
 
     def connect(self, exchange: Exchange) -> None:
         """Send a request on a new connection."""
         exchange.connection = None
         exchange.connect_task = asyncio.create_task(self._connect_and_send(exchange))
+        self._connect_tasks.add(exchange.connect_task)
+        exchange.connect_task.add_done_callback(self._connect_tasks.discard)
 
     async def _connect_and_send(self, exchange: Exchange) -> None:
-        origin, now = exchange.origin, asyncio.get_running_loop().time()
-        address, expires_at = self._last_address_by_origin.get(origin, ("", 0.0))
-        connection = None
+        origin = exchange.origin
         try:
-            if now < expires_at:
-                connection = await self._try_address(origin, address)
-            if connection is None:
-                connection = await self._open(origin, origin.host)
-                self._remember_address(connection, now + ADDRESS_LIFETIME_S)
+            sock = await self._connector.connect(origin.host, origin.port, origin.uses_tls)
+        except TimeoutError:  # the system's own timeout, which means that there is no connection
+            self.finish(exchange, 0, b"", ConnectionError())
         except (OSError, ValueError) as error:
-            # The system's own TimeoutError means that there is no connection.
-            exchange.finish(0, b"", ConnectionError() if isinstance(error, TimeoutError) else error)
-            return
-        exchange.connect_task = None
-        if connection.transport.is_closing():
-            exchange.finish(0, b"", ConnectionError("closed before the request was sent"))
+            self.finish(exchange, 0, b"", error)
         else:
-            connection.send(exchange)
-
-    async def _try_address(self, origin: Origin, address: str) -> HttpConnection | None:
-        """Connect to the address that worked last; return None if it fails or is slow."""
-        try:
-            async with asyncio.timeout(4 * HAPPY_EYEBALLS_DELAY_S):
-                return await self._open(origin, address)
-        except OSError:
-            self._last_address_by_origin.pop(origin, None)
-            return None
-
-    async def _open(self, origin: Origin, host: str) -> HttpConnection:
-        _, connection = await asyncio.get_running_loop().create_connection(
-            lambda: HttpConnection(self, origin),
-            host,
-            origin.port,
-            ssl=_tls_context() if origin.uses_tls else None,
-            server_hostname=origin.host.rstrip(".") if origin.uses_tls else None,
-            happy_eyeballs_delay=HAPPY_EYEBALLS_DELAY_S,
-        )
-        return connection
-
-    def _remember_address(self, connection: HttpConnection, expires_at: float) -> None:
-        peer = connection.transport.get_extra_info("peername")
-        if len(self._last_address_by_origin) >= MAX_KNOWN_ORIGINS:
-            self._last_address_by_origin.clear()
-        if peer and peer[0] != connection.origin.host:
-            self._last_address_by_origin[connection.origin] = peer[0], expires_at
+            exchange.connect_task = None
+            HttpConnection(self, origin, sock).send(exchange)
 
     def keep_idle(self, connection: HttpConnection) -> None:
         """Keep a connection for the next request to its server."""
         if self._idle_count >= MAX_IDLE_CONNECTIONS:
             connection.close()
             return
-        connection.idle_since = asyncio.get_running_loop().time()
+        connection.idle_since = time.monotonic()
         self._idle_connections.setdefault(connection.origin, []).append(connection)
         self._idle_count += 1
 
     def close_idle_connections(self, idle_s: float = IDLE_CONNECTION_TIMEOUT_S) -> None:
         """Close the connections that have been idle for `idle_s`; call this regularly."""
-        cutoff = asyncio.get_running_loop().time() - idle_s
+        cutoff = time.monotonic() - idle_s
         for origin, idle in list(self._idle_connections.items()):
             while idle and idle[0].idle_since <= cutoff:
-                idle.pop(0).transport.close()
+                idle.pop(0).close()
                 self._idle_count -= 1
             if not idle:
                 del self._idle_connections[origin]
+
+    async def close(self) -> None:
+        """Close all sockets. Requests in progress are dropped without calling their callbacks."""
+        while self._exchanges:
+            self._exchanges.pop().abort()
+        self.close_idle_connections(0.0)
+        await asyncio.gather(*self._connect_tasks, return_exceptions=True)
+
+
+def _send_close_notify(sock: ssl.SSLSocket) -> None:
+    """Send TLS's closure alert without waiting for the server's (RFC 9112 §9.8)."""
+    with suppress(OSError):
+        sock.unwrap()
 
 
 def build_request(url: str, body: bytes | None, content_type: str) -> tuple[Origin, bytes]:
@@ -274,7 +316,7 @@ def _percent_encode(match: re.Match[str]) -> str:
     return quote(match[0], safe="")
 
 
-@lru_cache(maxsize=MAX_KNOWN_ORIGINS)
+@lru_cache(maxsize=MAX_KNOWN_SERVERS)
 def _parse_origin(text: str) -> Origin:
     """Parse a URL that ends before its path. A user and password become Basic authentication."""
     url = urlsplit(text)
@@ -291,11 +333,3 @@ def _parse_origin(text: str) -> Origin:
         credentials = unquote_to_bytes(f"{url.username}:{url.password or ''}")
         headers += f"Authorization: Basic {b64encode(credentials).decode()}\r\n"
     return Origin(host, port, uses_tls, headers)
-
-
-@cache
-def _tls_context() -> ssl.SSLContext:
-    """Return the context that verifies servers against the system's certificate authorities."""
-    context = ssl.create_default_context()
-    context.set_alpn_protocols(["http/1.1"])
-    return context

@@ -110,7 +110,7 @@ class HttpLookupService:
         for task in under_way:
             task.cancel()
         await asyncio.gather(*under_way, return_exceptions=True)
-        self.client.close_idle_connections(0.0)
+        await self.client.close()
         if self.services is not None:
             await self.services.client.aclose()
         if self.certificates is not None:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import socket
 import ssl
-from collections.abc import Sequence
-from contextlib import suppress
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 import pytest
 from hypothesis import given
@@ -13,15 +16,9 @@ from hypothesis import strategies as st
 
 from loadtests.machine import certificates
 from loadtests.machine.certificates import COMMAND
-from workers.lookups import http_client
+from workers.lookups import connector
 from workers.lookups.http_client import HttpClient, build_request
 from workers.lookups.http_response import MAX_HEAD_BYTES, HttpResponseParser
-
-# Each test runs its own event loop, which on a busy machine can end before a socket is closed.
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:Exception ignored in.*(socket.socket|_SelectorTransport)"
-    ":pytest.PytestUnraisableExceptionWarning"
-)
 
 OK = b"HTTP/1.1 200 OK\r\n"
 HELLO = OK + b"Content-Length: 5\r\n\r\nhello"
@@ -113,6 +110,59 @@ def test_invalid_url_is_rejected(url):
         build_request(url, None, "")
 
 
+@contextmanager
+def run_scripted_server(
+    connections: Sequence[Sequence[bytes | None]], tls: ssl.SSLContext | None = None
+) -> Iterator[int]:
+    """Run a web server in a thread, and yield its port. Its sockets are all closed afterwards.
+
+    The server sends the listed responses on each new connection, one per request, and then closes
+    it. For None it does not respond, and for b"" it closes without a response.
+    """
+
+    def respond(sock: socket.socket, responses: Sequence[bytes | None]) -> None:
+        for response in responses:
+            received = b""
+            while response is None or not received.endswith(b"\r\n\r\n"):
+                if not (data := sock.recv(65_536)):
+                    return
+                received = received[-4:] + data
+            sock.sendall(response)
+
+    def serve() -> None:
+        for responses in connections:
+            with (
+                suppress(OSError),
+                listener.accept()[0] as accepted,
+                tls.wrap_socket(accepted, server_side=True) if tls else accepted as sock,
+            ):
+                respond(sock, responses)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
+        thread = threading.Thread(target=serve)
+        thread.start()
+        try:
+            yield listener.getsockname()[1]
+        finally:
+            listener.shutdown(socket.SHUT_RDWR)  # ends `accept`
+            thread.join()
+
+
+async def fetch(
+    client: HttpClient,
+    url: str,
+    seconds: float = 30.0,
+    may_repeat: bool = False,
+    body: bytes | None = None,
+) -> bytes | type:
+    """Send one request, and return the response's body or the class of the error."""
+    done: asyncio.Queue[tuple] = asyncio.Queue()
+    client.request(url, body, "a/b", seconds, lambda *result: done.put_nowait(result), may_repeat)
+    _, received, error = await done.get()
+    return received if error is None else type(error)
+
+
 def run_requests(
     connections: Sequence[Sequence[bytes | None]],
     count: int,
@@ -120,39 +170,18 @@ def run_requests(
     url: str = "http://127.0.0.1",
     tls: ssl.SSLContext | None = None,
 ) -> list[bytes | type]:
-    """Send `count` requests in turn, and return each one's body or the class of its error.
+    """Send `count` requests to a scripted server; return each body or the class of its error."""
 
-    The server sends the listed responses on each new connection, one per request, and then closes
-    it. For None it does not respond, and for b"" it closes without a response.
-    """
-    scripts = iter(connections)
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with suppress(asyncio.IncompleteReadError, ConnectionError):
-            for response in next(scripts):
-                await reader.readuntil(b"\r\n\r\n")
-                if response is None:
-                    await reader.read()
-                writer.write(response or b"")
-        writer.close()
-
-    async def run() -> list[bytes | type]:
+    async def run(port: int) -> list[bytes | type]:
         client, outcomes = HttpClient(MAX_BODY), []
-        async with await asyncio.start_server(serve, "127.0.0.1", 0, ssl=tls) as server:
-            full_url = f"{url}:{server.sockets[0].getsockname()[1]}/"
-            for number in range(count):
-                seconds = 0.05 if number == 0 and None in connections[0] else 30.0
-                done: asyncio.Queue[tuple] = asyncio.Queue()
-                client.request(
-                    full_url, None, "", seconds, lambda *r, q=done: q.put_nowait(r), may_repeat
-                )
-                _, body, error = await done.get()
-                outcomes.append(body if error is None else type(error))
-            client.close_idle_connections(0.0)
-            await asyncio.sleep(0.01)  # for both ends to close their sockets
+        for number in range(count):
+            seconds = 0.05 if number == 0 and None in connections[0] else 30.0
+            outcomes.append(await fetch(client, f"{url}:{port}/", seconds, may_repeat))
+        await client.close()
         return outcomes
 
-    return asyncio.run(run())
+    with run_scripted_server(connections, tls) as port:
+        return asyncio.run(run(port))
 
 
 def test_connection_is_reused_only_after_an_exact_response():
@@ -183,7 +212,72 @@ def test_server_certificate_is_verified(tmp_path, monkeypatch):
     url = "https://localhost"
     assert run_requests([[HELLO]], 1, url=url, tls=server) == [ssl.SSLCertVerificationError]
     trusting = ssl.create_default_context(cafile=tmp_path / "server.crt")
-    monkeypatch.setattr(http_client, "_tls_context", lambda: trusting)
+    monkeypatch.setattr(connector, "_tls_context", lambda: trusting)
     assert run_requests([[HELLO, HELLO]], 2, url=url, tls=server) == [b"hello"] * 2
     mismatch = run_requests([[HELLO]], 1, url="https://127.0.0.1", tls=server)
     assert mismatch == [ssl.SSLCertVerificationError]
+
+
+def test_request_larger_than_the_socket_buffer_is_sent_completely():
+    async def run(port: int) -> list[bytes | type]:
+        client, url = HttpClient(MAX_BODY), f"http://127.0.0.1:{port}/"
+        body = bytes(5_000_000) + b"\r\n\r\n"  # the server responds after the empty line
+        outcomes = [await fetch(client, url, body=body), await fetch(client, url)]
+        await client.close()
+        return outcomes
+
+    with run_scripted_server([[HELLO, HELLO]]) as port:
+        assert asyncio.run(run(port)) == [b"hello"] * 2
+
+
+def test_each_request_times_out_at_its_own_deadline():
+    async def run(url: str) -> list[float]:
+        client = HttpClient(MAX_BODY)
+        expired: asyncio.Queue[float] = asyncio.Queue()
+        for seconds in (600, 0.04, 0.001):
+            client.request(
+                url, None, "", seconds, lambda *_, s=seconds: expired.put_nowait(s), False
+            )
+        found = [await expired.get(), await expired.get()]
+        await client.close()
+        assert expired.empty()
+        return sorted(found)
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        assert asyncio.run(run(f"http://127.0.0.1:{silent.getsockname()[1]}/")) == [0.001, 0.04]
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_aborting_a_request_at_any_step_closes_its_socket(scheme, monkeypatch):
+    """A timeout aborts a request in the same way as `close`."""
+    monkeypatch.setattr(connector, "_tls_context", lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+
+    async def run(url: str) -> None:
+        before = set(os.listdir("/proc/self/fd"))
+        for iterations in range(12):
+            client = HttpClient(MAX_BODY)
+            client.request(url, None, "", 30.0, lambda *result: pytest.fail(str(result)), False)
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            await client.close()
+            assert set(os.listdir("/proc/self/fd")) <= before, iterations
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        asyncio.run(run(f"{scheme}://127.0.0.1:{silent.getsockname()[1]}/"))
+
+
+def test_next_address_is_tried_if_one_is_refused_or_silent(monkeypatch):
+    monkeypatch.setattr(connector, "HAPPY_EYEBALLS_DELAY_S", 0.001)
+    with (
+        socket.socket() as refusing,
+        socket.create_server(("127.0.0.1", 0), backlog=0) as silent,
+        socket.create_connection(silent.getsockname()),  # fills its queue
+        socket.create_server(("127.0.0.1", 0)) as working,
+    ):
+        refusing.bind(("127.0.0.1", 0))
+        addresses = [(socket.AF_INET, each.getsockname()) for each in (refusing, silent, working)]
+        sock, address = asyncio.run(connector.connect_to_first(addresses))
+        with sock:
+            assert sock.getpeername() == address[1] == working.getsockname()
+        with pytest.raises(ConnectionRefusedError):
+            asyncio.run(connector.connect_to_first(addresses[:1]))

@@ -32,12 +32,6 @@ from workers.settings.push import PushSettings
 from workers.settings.routing import HttpLookupSettings
 from workers.settings.webhook import WebhookSettings
 
-# Each test runs its own event loop, which on a busy machine can end before a socket is closed.
-pytestmark = pytest.mark.filterwarnings(
-    "ignore:Exception ignored in.*(socket.socket|_SelectorTransport)"
-    ":pytest.PytestUnraisableExceptionWarning"
-)
-
 PUSH = json.dumps({"provider": "fcm"}).encode()
 Ask = Callable[[HttpLookupService, str], Awaitable[None]]
 Play = Callable[[Ask], list[tuple[int, int, int]]]
@@ -98,7 +92,7 @@ def play(child: Any) -> Play:
             child.config = child.config.model_copy(update=settings)
             asker = HttpLookupService(child, Mailbox.open(4_096))
             await ask(asker, url)
-            asker.client.close_idle_connections(0.0)
+            await asker.client.close()
 
     def played(ask: Ask) -> list[tuple[int, int, int]]:
         asyncio.run(run(ask))

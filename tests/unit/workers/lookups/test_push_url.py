@@ -53,7 +53,7 @@ def push(child, tmp_path) -> Callable[[Pusher, int], list[int]]:
         asker.services = PushServiceClient(PushSettings(google_account=account))
         question = HttpLookupRequest(1, 0, 5_000, PUSH_URL, "application/json", PUSH)
         said = [await asker.send_push(question) for _ in range(times)]
-        asker.client.close_idle_connections(0.0)
+        await asker.client.close()
         await asyncio.sleep(0.01)  # for both ends to close their sockets
         server.close()
         await asker.services.client.aclose()

@@ -1,0 +1,165 @@
+"""Opens the non-blocking TCP and TLS sockets of the HTTP client.
+
+asyncio's `create_connection` is not used: with `happy_eyeballs_delay`, it leaks the socket if it is
+cancelled just after it has connected (Python 3.11). Here one coroutine owns each socket until it
+returns it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import ssl
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import cache
+from itertools import chain, zip_longest
+from typing import Any, Final
+
+ADDRESS_LIFETIME_S: Final = 10.0  # how long a host name is not resolved again
+MAX_KNOWN_SERVERS: Final = 1_000
+HAPPY_EYEBALLS_DELAY_S: Final = 0.25  # RFC 8305 §5
+KNOWN_ADDRESS_TIMEOUT_S: Final = 1.0  # then the host name is resolved again
+
+SocketAddress = tuple[int, Any]  # an address family, and an argument for `connect`
+
+
+class Connector:
+    """Connects to servers by name, and remembers the address at which each one was reached."""
+
+    def __init__(self) -> None:
+        # by host and port: the address that worked last, and its expiry
+        self._known_addresses: dict[tuple[str, int], tuple[SocketAddress, float]] = {}
+
+    async def connect(self, host: str, port: int, uses_tls: bool) -> socket.socket:
+        """Return a connected socket; raise OSError or ValueError if that fails."""
+        sock = await self._connect_tcp(host, port)
+        try:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if uses_tls:
+                sock = _tls_context().wrap_socket(
+                    sock, server_hostname=host.rstrip("."), do_handshake_on_connect=False
+                )
+                await _complete_handshake(sock)
+        except BaseException:
+            sock.close()
+            raise
+        return sock
+
+    async def _connect_tcp(self, host: str, port: int) -> socket.socket:
+        now = asyncio.get_running_loop().time()
+        known = self._known_addresses.get((host, port))
+        if known is not None and now < known[1]:
+            with suppress(OSError):
+                async with asyncio.timeout(KNOWN_ADDRESS_TIMEOUT_S):
+                    return (await connect_to_first([known[0]]))[0]
+        self._known_addresses.pop((host, port), None)
+        sock, address = await connect_to_first(await _resolve(host, port))
+        if len(self._known_addresses) >= MAX_KNOWN_SERVERS:
+            self._known_addresses.clear()
+        if address[1][0] != host:
+            self._known_addresses[host, port] = address, now + ADDRESS_LIFETIME_S
+        return sock
+
+
+async def _resolve(host: str, port: int) -> list[SocketAddress]:
+    """Return a host's addresses, alternating between IPv6 and IPv4 (RFC 8305 §4)."""
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+    except socket.gaierror:  # a name, which is resolved in a thread
+        found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    by_family: dict[int, list[SocketAddress]] = {}
+    for family, _, _, _, address in found:
+        by_family.setdefault(family, []).append((family, address))
+    return [each for each in chain(*zip_longest(*by_family.values())) if each is not None]
+
+
+async def connect_to_first(
+    addresses: Sequence[SocketAddress],
+) -> tuple[socket.socket, SocketAddress]:
+    """Return the first socket that connects, and its address; or raise the last OSError.
+
+    The next address is tried when an attempt fails or is slow (RFC 8305 §5).
+    """
+    remaining = list(addresses)
+    attempts: dict[socket.socket, SocketAddress] = {}
+    error = OSError("the host has no address")
+    try:
+        while remaining or attempts:
+            if remaining:
+                address = remaining.pop(0)
+                try:
+                    attempts[_start_connecting(address)] = address
+                except OSError as failure:
+                    error = failure
+                    continue
+            delay_s = HAPPY_EYEBALLS_DELAY_S if remaining else None
+            sock = await _wait_until_ready(list(attempts), is_writing=True, timeout_s=delay_s)
+            if sock is not None:
+                code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+                address = attempts.pop(sock)
+                if not code:
+                    return sock, address
+                sock.close()
+                error = OSError(code, os.strerror(code))
+        raise error
+    finally:
+        for sock in attempts:
+            sock.close()
+
+
+def _start_connecting(address: SocketAddress) -> socket.socket:
+    sock = socket.socket(address[0], socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    try:
+        with suppress(BlockingIOError):
+            sock.connect(address[1])
+    except OSError:
+        sock.close()
+        raise
+    return sock
+
+
+async def _complete_handshake(sock: ssl.SSLSocket) -> None:
+    while True:
+        try:
+            return sock.do_handshake()
+        except (ssl.SSLWantReadError, ssl.SSLWantWriteError) as wanted:
+            is_writing = isinstance(wanted, ssl.SSLWantWriteError)
+        await _wait_until_ready([sock], is_writing)
+
+
+async def _wait_until_ready(
+    sockets: list[socket.socket], is_writing: bool, timeout_s: float | None = None
+) -> socket.socket | None:
+    """Return the first socket that is ready for writing or for reading; None on timeout."""
+    loop = asyncio.get_running_loop()
+    ready: asyncio.Future[socket.socket | None] = loop.create_future()
+
+    def on_ready(sock: socket.socket | None) -> None:
+        if not ready.done():
+            ready.set_result(sock)
+
+    watch, unwatch = (
+        (loop.add_writer, loop.remove_writer)
+        if is_writing
+        else (loop.add_reader, loop.remove_reader)
+    )
+    timer = None if timeout_s is None else loop.call_later(timeout_s, on_ready, None)
+    try:
+        for sock in sockets:
+            watch(sock.fileno(), on_ready, sock)
+        return await ready
+    finally:
+        for sock in sockets:
+            unwatch(sock.fileno())
+        if timer is not None:
+            timer.cancel()
+
+
+@cache
+def _tls_context() -> ssl.SSLContext:
+    """Return the context that verifies servers against the system's certificate authorities."""
+    context = ssl.create_default_context()
+    context.set_alpn_protocols(["http/1.1"])
+    return context

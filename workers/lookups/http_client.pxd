@@ -1,0 +1,51 @@
+cimport cython
+from workers.lookups.http_response cimport HttpResponseParser
+
+@cython.final
+cdef class Exchange:
+    cdef readonly object origin, callback
+    cdef public object connect_task
+    cdef bytes request
+    cdef double deadline
+    cdef bint may_repeat
+    cdef HttpConnection connection
+    cpdef abort(self)
+
+@cython.final
+cdef class HttpConnection:
+    cdef HttpClient client
+    cdef object origin, sock
+    cdef bint is_open
+    cdef bytes unsent
+    cdef Exchange exchange
+    cdef HttpResponseParser parser
+    cdef readonly double idle_since
+    cpdef send(self, Exchange exchange)
+    cdef _write(self, bytes data)
+    @cython.locals(data=bytes, exchange=Exchange, parser=HttpResponseParser)
+    cpdef on_readable(self)
+    @cython.locals(exchange=Exchange, parser=HttpResponseParser, client=HttpClient)
+    cdef _on_connection_lost(self, bint is_orderly)
+    cpdef close(self)
+
+@cython.final
+cdef class HttpClient:
+    cdef readonly Py_ssize_t max_body
+    cdef object _connector, _timer
+    cdef set _connect_tasks, _exchanges
+    cdef double _timer_at
+    cdef dict _idle_connections
+    cdef Py_ssize_t _idle_count
+    @cython.locals(exchange=Exchange, idle=list, connection=HttpConnection)
+    cpdef request(
+        self, str url, bytes body, str content_type, double seconds, object callback,
+        bint may_repeat)
+    cdef finish(self, Exchange exchange, int status, bytes body, object error)
+    cdef _set_timer(self, double deadline)
+    @cython.locals(now=double, earliest=double, exchange=Exchange)
+    cpdef _on_timer(self)
+    cdef connect(self, Exchange exchange)
+    cdef keep_idle(self, HttpConnection connection)
+
+@cython.locals(target=str)
+cpdef tuple build_request(str url, bytes body, str content_type)
