@@ -258,6 +258,21 @@ class DialogObserver:
         """Return True if a fork's call has got its final response through another node."""
         return False
 
+    def delay_ring_timeout(self, fork: Any) -> bool:
+        """Return True if the observer handles an expired ring timeout in place of the fork."""
+        return False
+
+    def on_request_terminated(self, fork: Any, branch: Branch) -> bool:
+        """Handle a 487 on an open branch; return True if it stands for the ring timeout."""
+        return False
+
+    def guess_cancelled_branches(self, relay: Relay) -> list[tuple[Any, int]]:
+        """Return where an unreachable peer may have sent the INVITE of an unknown CANCEL.
+
+        Each item is a target, and the number of digest challenges that preceded the INVITE.
+        """
+        return []
+
     def may_miss_calls(self) -> bool:
         """Return True while a peer node may have calls that have not been replicated here."""
         return False

@@ -10,7 +10,9 @@ from typing import Any
 
 from proxy.core.relay import Relay
 from proxy.core.targets import target_for_request_uri
-from proxy.dialog.record import dialog_key
+from proxy.dialog.layout import LEG_DESTINATION
+from proxy.dialog.record import dialog_key, read_leg_string
+from proxy.dialog.tracker import DialogTracker
 from proxy.errors import BadMessage
 from proxy.features.toll_fraud.destinations import is_dialling_protected, is_dialog_record_missing
 from proxy.limits.counters import DROP_REQUESTS
@@ -20,18 +22,30 @@ from proxy.shm.cluster_page import PEERS_IN_SYNC
 def needs_record_from_peer(relay: Relay) -> bool:
     """Return True if a re-INVITE over UDP would be denied for lack of a record that a peer has."""
     message, tracker = relay.message, relay.worker.dialogs
-    if tracker is None or tracker.store.peer_state() == PEERS_IN_SYNC or relay.source.transport:
+    if tracker is None or not tracker.store.rules.replicated or relay.source.transport:
         return False
-    if not is_dialog_record_missing(relay) or tracker.match_dialog(message, relay.did) is not None:
+    if not is_dialog_record_missing(relay) or _is_receiver_known(tracker, relay):
         return False
     caller_tag = message.from_tag if relay.from_caller else message.to_tag
     known = tracker.get_dialog(dialog_key(message.call_id, caller_tag))
-    if known is not None and known.did == relay.did and not known.is_live:
+    if known is not None and known.did == relay.did:
+        # A live call lacks the callee's address until a 2xx that the peer saw has been applied.
+        if not known.is_live:
+            return False
+    elif tracker.store.peer_state() == PEERS_IN_SYNC:
         return False
     try:
         return is_dialling_protected(relay, target_for_request_uri(relay))
     except BadMessage:  # forwarding rejects it
         return False
+
+
+def _is_receiver_known(tracker: DialogTracker, relay: Relay) -> bool:
+    """Return True if the dialog record says where the receiver of an in-dialog request is."""
+    dialog = tracker.match_dialog(relay.message, relay.did)
+    if dialog is None or not dialog.from_caller or not dialog.is_live:
+        return dialog is not None
+    return bool(read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, LEG_DESTINATION))
 
 
 async def drop_until_retransmitted(request: Any) -> None:
