@@ -222,7 +222,7 @@ class NodeBenchmark(WorkerBenchmark):
 
     def _answer_queries(self) -> bool:
         """Answer the worker's database queries; return True if there were any."""
-        messages = self.child.tables.questions.pop_batch(1_000)
+        messages = self.child.tables.storage_queries.pop_batch(1_000)
         for message in messages:
             query = queries.decode_storage_query(message[3])
             result = queries.QueryResultPart(query.query_id, 0, False, _rows_for(query, self.other))

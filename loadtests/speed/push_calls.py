@@ -110,9 +110,9 @@ class PushCallRun:
         await runner.cleanup()
         return found
 
-    async def handle_push_request(self, question: web.Request) -> web.Response:
+    async def handle_push_request(self, request: web.Request) -> web.Response:
         """Handle a push request slowly, and wake the app only when responding."""
-        push = await question.json()
+        push = await request.json()
         self.pending_calls += 1
         self.peak_pending_calls = max(self.pending_calls, self.peak_pending_calls)
         await asyncio.sleep(self.args.answer_s)

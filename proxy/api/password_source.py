@@ -80,10 +80,10 @@ class PasswordLookup(Task):
         self.start(PasswordLookup._run)
 
     async def _run(self) -> None:
-        question = self._query
-        password = await self._find_password(self, question.username, question.realm)
+        query = self._query
+        password = await self._find_password(self, query.username, query.realm)
         self._pending_query.finish(
-            PasswordResult(QueryStatus.ANSWERED, subscriber_rows(question, password))
+            PasswordResult(QueryStatus.ANSWERED, subscriber_rows(query, password))
         )
 
     def on_policy_error(self, error: BaseException) -> None:
@@ -99,13 +99,11 @@ class PasswordLookup(Task):
         return {"work": "find_password"}
 
 
-def subscriber_rows(question: SubscriberQuery, password: str | bytes | None) -> ResultRows:
+def subscriber_rows(query: SubscriberQuery, password: str | bytes | None) -> ResultRows:
     """Build `subscriber` rows from a password, or from "0x" plus an HA1; no rows for None."""
     if password is None:
         return []
     if not isinstance(password, str | bytes):
         raise TypeError(f"a password must be str or bytes, not {type(password).__name__}")
-    hashes = ha1_columns(
-        question.full_name or question.username, question.realm, as_bytes(password)
-    )
-    return [[question.username, question.domain, None, *hashes, *hashes]]
+    hashes = ha1_columns(query.full_name or query.username, query.realm, as_bytes(password))
+    return [[query.username, query.domain, None, *hashes, *hashes]]

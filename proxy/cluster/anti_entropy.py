@@ -229,9 +229,9 @@ class AntiEntropy:
         beat = self.membership.peers[donor].last_heartbeat
         donor_synced = beat is not None and beat.has_baseline
         self._request_count += 1
-        question = now << 16 | self._request_count & 0xFFFF
+        request_id = now << 16 | self._request_count & 0xFFFF
         self.links[donor].receiver.has_missed_changes = False
-        self.incoming = IncomingSnapshot(donor, question, donor_synced, now, now)
+        self.incoming = IncomingSnapshot(donor, request_id, donor_synced, now, now)
         self._send_snapshot_request(self.incoming, now)
 
     def _send_snapshot_request(self, snapshot: IncomingSnapshot, now: int) -> None:
@@ -261,10 +261,10 @@ class AntiEntropy:
 
         A frame that arrives out of order is not applied; the peer retransmits it.
         """
-        (question,) = unpack(SNAPSHOT_HEADER_STRUCT, frame.body, 0)
+        (request_id,) = unpack(SNAPSHOT_HEADER_STRUCT, frame.body, 0)
         records = decode_records(frame.body, SNAPSHOT_HEADER_STRUCT.size)
         self.replication.validate_records(records)
-        pull = self._find_incoming_snapshot(link, question)
+        pull = self._find_incoming_snapshot(link, request_id)
         if pull is None:
             return
         in_order = frame.sequence == pull.next_frame_number

@@ -292,10 +292,10 @@ class SyncRequest(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> SyncRequest:
         """Parse a SYNC_ASK frame body."""
-        question, buckets = unpack(_SYNC_REQUEST_STRUCT, body, 0)
+        request_id, buckets = unpack(_SYNC_REQUEST_STRUCT, body, 0)
         if buckets != BUCKETS:
             raise BadFrame(f"checksums for {buckets} buckets instead of {BUCKETS}")
-        return cls(question, read_bytes(body, _SYNC_REQUEST_STRUCT.size, CHECKSUMS_BYTES))
+        return cls(request_id, read_bytes(body, _SYNC_REQUEST_STRUCT.size, CHECKSUMS_BYTES))
 
 
 class SnapshotEnd(NamedTuple):
@@ -331,8 +331,8 @@ class SyncAck(NamedTuple):
     @classmethod
     def decode(cls, body: bytes) -> SyncAck:
         """Parse a SYNC_ACK frame body."""
-        question, gap = unpack(_SYNC_ACK_STRUCT, body, 0)
-        return cls(question, bool(gap))
+        request_id, gap = unpack(_SYNC_ACK_STRUCT, body, 0)
+        return cls(request_id, bool(gap))
 
 
 class ClusterHeartbeat(NamedTuple):
@@ -456,8 +456,8 @@ class CountsReport(NamedTuple):
 
 def decode_request_id(body: bytes) -> int:
     """Return the snapshot request ID in a SYNC_LATER or SNAPSHOT body."""
-    question: int = unpack(SNAPSHOT_HEADER_STRUCT, body, 0)[0]
-    return question
+    request_id: int = unpack(SNAPSHOT_HEADER_STRUCT, body, 0)[0]
+    return request_id
 
 
 def unpack(struct_format: Struct, body: bytes, at: int) -> tuple[int, ...]:

@@ -190,7 +190,7 @@ class Invariants:
             raise Violation(f"I13 node {node.number} acts on {peer}.{epoch} after {highest}")
         self.epochs[node.number, peer] = epoch
 
-    def on_snapshot_started(self, donor: Node, peer: int, question: int) -> None:
+    def on_snapshot_started(self, donor: Node, peer: int, request_id: int) -> None:
         """Record a donor's state at the start of a snapshot, which the peer must end up with.
 
         A retransmitted request may be served again, but the peer may use the first snapshot.
@@ -198,12 +198,12 @@ class Invariants:
         cut: Cut = {}
         for (table, key), body in donor.store.records.items():
             cut |= parts_of(table, key, body)
-        self.cuts.setdefault((donor.number, peer, question), cut)
+        self.cuts.setdefault((donor.number, peer, request_id), cut)
 
-    def on_snapshot_completed(self, node: Node, donor: int, question: int) -> None:
+    def on_snapshot_completed(self, node: Node, donor: int, request_id: int) -> None:
         """Check I8: a node that completes a snapshot has everything that the donor had."""
         seen = self.highest[node.number]
-        for part, state in self.cuts.pop((donor, node.number, question), {}).items():
+        for part, state in self.cuts.pop((donor, node.number, request_id), {}).items():
             if self._is_missing(node, seen, part, state):
                 raise Violation(f"I8 node {node.number} took {donor}'s snapshot, lacks {state}")
 

@@ -102,8 +102,8 @@ def test_frames_and_storage_queries_keep_their_encoding() -> None:
         "53500103 2c00 0100 0100 0200 0000 0000 1b000000 0900000000000000 1100000000000000"
         "d302991f cebd4104 68656164 01000000 13000000 0100 0300 04000000 6b6579 626f6479"
     )
-    question = encode_storage_query(StorageQuery(10, 3, 7, [b"alice", None]))
-    assert question == b"\x0a\3\0\7\0\0\0\2\0\5\0\0\0alice\xff\xff\xff\xff"
+    query = encode_storage_query(StorageQuery(10, 3, 7, [b"alice", None]))
+    assert query == b"\x0a\3\0\7\0\0\0\2\0\5\0\0\0alice\xff\xff\xff\xff"
     part = encode_result_part(QueryResultPart(7, 0, True, [[b"1"]]))
     assert part == b"\7\0\0\0\0\1\1\0\1\0\0\x001"
 

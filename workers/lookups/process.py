@@ -233,15 +233,15 @@ class HttpLookupService:
         )
 
     def send_result(
-        self, question: HttpLookupRequest, status: int, failure: int, body: bytes = b""
+        self, query: HttpLookupRequest, status: int, failure: int, body: bytes = b""
     ) -> None:
         """Send a query's result to its worker, retrying for a while if the inbox is full or
         locked.
         """
-        if question.url == PUSH_URL and not 200 <= status < 300:
-            self._log_push_failure(question, status, FAILURE_TEXTS[failure])
-        data = encode_http_result(question.lookup_id, status, failure, body)
-        self.deliveries.send(question.worker_index, InternalMessage.HTTP_RESULT, data)
+        if query.url == PUSH_URL and not 200 <= status < 300:
+            self._log_push_failure(query, status, FAILURE_TEXTS[failure])
+        data = encode_http_result(query.lookup_id, status, failure, body)
+        self.deliveries.send(query.worker_index, InternalMessage.HTTP_RESULT, data)
         if self.deliveries.pending and not self.is_retry_scheduled:
             self._retry_deliveries()
 

@@ -92,21 +92,21 @@ def _is_storage_ready(child: ChildProcessContext) -> bool:
 
 def storage_mailbox(child: ChildProcessContext) -> Mailbox:
     """Return the mailbox in which the storage process receives queries."""
-    return Mailbox(child.tables.questions, child.reader_eventfds[READER_STORAGE])
+    return Mailbox(child.tables.storage_queries, child.reader_eventfds[READER_STORAGE])
 
 
 class StorageQueryRetryTimer(TimerOwner):
     """Timer that retries a query the storage mailbox did not accept, until it times out."""
 
     def __init__(self, client: StorageClient, message: bytes, pending: Pending) -> None:
-        self.questions = client
+        self.client = client
         self.message = message
         self.pending = pending
 
     def on_timer(self, timer: int, now: float) -> None:
         """Resend the query unless it has already finished."""
         if not self.pending.done:
-            self.questions.enqueue_query(self.message, self.pending)
+            self.client.enqueue_query(self.message, self.pending)
 
 
 class StorageClient:

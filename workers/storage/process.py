@@ -122,7 +122,7 @@ class StorageProcess:
         settings = child.config.storage
         self.child = child
         self.ring = child.tables.changes
-        self.query_ring = child.tables.questions
+        self.query_ring = child.tables.storage_queries
         self.status_page = child.tables.storage
         self.rejected_writes = RejectedWriteLog(child.tables.refusals)
         self.counters = child.tables.slots.counters(child.slot)
@@ -351,16 +351,16 @@ class StorageProcess:
         """
         users: list[StorageQuery] = []
         for data in messages:
-            self.counters.add(ids.STORAGE_QUESTIONS)
+            self.counters.add(ids.STORAGE_QUERIES)
             try:
-                question = decode_storage_query(data)
-                handler = self.handlers.get(question.kind)
+                query = decode_storage_query(data)
+                handler = self.handlers.get(query.kind)
             except ValueError:
                 continue
-            if question.kind == QueryKind.SUBSCRIBER and len(question.fields) == USER_FIELDS:
-                users.append(question)
+            if query.kind == QueryKind.SUBSCRIBER and len(query.fields) == USER_FIELDS:
+                users.append(query)
             elif handler is not None:
-                handler(question)
+                handler(query)
         self.query_handler.handle_subscriber_batch(users)
         self.subscriber_preloader.count_lookups(len(users), time.monotonic())
 

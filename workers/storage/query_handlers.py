@@ -230,16 +230,16 @@ class StorageQueryHandler:
         Lookups are combined because they arrive in bursts.
         """
         by_domain: dict[bytes | None, list[StorageQuery]] = defaultdict(list)
-        for question in queries:
-            by_domain[question.fields[1]].append(question)
+        for query in queries:
+            by_domain[query.fields[1]].append(query)
         for domain, some in by_domain.items():
             if len(some) == 1 or not self._handle_domain_batch(domain, some):
-                for question in some:
-                    self.handle_query(question)
+                for query in some:
+                    self.handle_query(query)
 
     def _handle_domain_batch(self, domain: bytes | None, queries: list[StorageQuery]) -> bool:
         """Serve one domain's subscriber lookups together. Return False if that query fails."""
-        names = sorted({_decode_field(question.fields[0]) for question in queries})
+        names = sorted({_decode_field(query.fields[0]) for query in queries})
         try:
             rows = self.stores.fetch_rows(_select_subscribers_in(names, domain))
         except (SqlStatementRejected, DatabaseUnavailable):
@@ -248,14 +248,14 @@ class StorageQueryHandler:
         for row in rows:
             fields = row_to_fields(row)
             found[fields[0]].append(fields)
-        for question in queries:  # usernames are case-sensitive, see StorageQuery.encode
-            self.send_result(question, QueryStatus.ANSWERED, found.get(question.fields[0], []))
+        for query in queries:  # usernames are case-sensitive, see StorageQuery.encode
+            self.send_result(query, QueryStatus.ANSWERED, found.get(query.fields[0], []))
         return True
 
-    def send_result(self, question: StorageQuery, status: int, rows: list[Fields]) -> None:
+    def send_result(self, query: StorageQuery, status: int, rows: list[Fields]) -> None:
         """Send a query result to the worker, split into parts if it is long."""
-        for part in encode_result_messages(question.query_id, status, rows):
-            self.deliveries.send(question.sender_worker, InternalMessage.STORAGE_RESULT, part)
+        for part in encode_result_messages(query.query_id, status, rows):
+            self.deliveries.send(query.sender_worker, InternalMessage.STORAGE_RESULT, part)
 
 
 def encode_result_messages(query_id: int, status: int, rows: list[Fields]) -> Iterator[bytes]:

@@ -96,11 +96,11 @@ class SubscriberPreloader:
         """Put one subscriber row into the cache, unless a fresh entry is already there."""
         fields = row_to_fields(row)
         name, domain = fields[0] or b"", normalize_domain(fields[1] or b"")
-        question = SubscriberQuery(
+        query = SubscriberQuery(
             name, domain, use_domain=True, calculate_ha1=self.child.config.auth.calculate_ha1
         )
-        known = self.cache.get_result(question.cache_key)
+        known = self.cache.get_result(query.cache_key)
         if not self.cache.is_fresh(known, wall) or self.cache.needs_refresh(known, wall):
             self.cache.store_result(
-                question.cache_key, RESULT_FOUND, question.encode_result_rows([fields]) or b"", wall
+                query.cache_key, RESULT_FOUND, query.encode_result_rows([fields]) or b"", wall
             )

@@ -106,7 +106,7 @@ FILES: Final[tuple[SharedFileSpec, ...]] = (
     declare_transient_file("runs", "runs.state", NamedSharedIntegers, 2 * MAX_SCRIPT_TIMERS),
     declare_transient_file("figures", "figures.state", NamedSharedIntegers, 4 * MAX_POLICY_METRICS),
     declare_transient_file("changes", "changes.ring", ChangeRing, CHANGE_RING_UNITS),
-    declare_transient_file("questions", "questions.ring", Inbox, QUERY_RING_BYTES),
+    declare_transient_file("storage_queries", "questions.ring", Inbox, QUERY_RING_BYTES),
     declare_transient_file("storage", "storage.state", SharedByteString),
     declare_transient_file("refusals", "refusals.state", SharedByteString),
     declare_transient_file("reloads", RELOAD_STATE_FILE, SharedByteString),
@@ -137,7 +137,7 @@ class SharedTables:
     pipes: RateLimitTable
     sources: FloodSourceTable | None  # None: no flood guard
     changes: ChangeRing
-    questions: Inbox  # queries for the storage process
+    storage_queries: Inbox  # queries for the storage process
     storage: SharedByteString  # status of the storage process
     events: Inbox | None  # events for the history, which the timekeeper writes
     refusals: SharedByteString  # registrations that the database rejected

@@ -216,8 +216,8 @@ class FakeWorker:
 
     def answer_dns(self) -> None:
         """Complete all pending DNS queries."""
-        questions, self.dns_queries = self.dns_queries, []
-        for host, transport, callback in questions:
+        queries, self.dns_queries = self.dns_queries, []
+        for host, transport, callback in queries:
             found = self.names.get(host, ())
             if self.streams and transport in TRANSPORT_NAMES:
                 way = TRANSPORT_NAMES.index(transport)

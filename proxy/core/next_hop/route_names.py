@@ -79,11 +79,11 @@ def pop_cached_local_routes(request: ServerRequest) -> RouteNameLookup | None:
     awaited. Otherwise return None.
     """
     while (hop := _top_route_hostname(request)) is not None:
-        question = RouteNameLookup()
-        question.start_lookup(request, hop)
-        if not question.done:
-            return question
-        if not _pop_route_if_local(request, question.result):
+        lookup = RouteNameLookup()
+        lookup.start_lookup(request, hop)
+        if not lookup.done:
+            return lookup
+        if not _pop_route_if_local(request, lookup.result):
             break
     return None
 
@@ -93,8 +93,8 @@ async def resolve_routes_then_run(
 ) -> None:
     """Resolve and remove Route entries that name this server, then run the policy."""
     worker = request.worker
-    while (question := pop_cached_local_routes(request)) is not None:
-        worker.pendings.start_operation(question, DNS_TIMEOUT_S, worker.now)
-        if not _pop_route_if_local(request, await question):
+    while (lookup := pop_cached_local_routes(request)) is not None:
+        worker.pendings.start_operation(lookup, DNS_TIMEOUT_S, worker.now)
+        if not _pop_route_if_local(request, await lookup):
             break
     await policy(request)

@@ -425,10 +425,10 @@ class BridgeManager(BridgedCalls):
         if transfer_state.step == STEP_BRIDGING:
             transfer.bridge_calls()
         elif transfer_state.step == STEP_BRIDGED:
-            question = self.offer_requests.pop(dialog.key, None)
+            offer_request = self.offer_requests.pop(dialog.key, None)
             transfer.complete_transfer()
-            if question is not None:  # its 2xx may be retransmitted
-                question.ack_request = transfer.ack_request
+            if offer_request is not None:  # its 2xx may be retransmitted
+                offer_request.ack_request = transfer.ack_request
         elif transfer_state.step == STEP_FAILED:
             transfer.notify_transferor(
                 transfer_state.failure_reason, transfer.clean_up_after_failure

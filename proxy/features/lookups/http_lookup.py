@@ -25,7 +25,7 @@ FAILURE_TEXTS: Final = (
     "no answer in time",
     "no connection",
     "the answer is too large",
-    "too many questions are open",
+    "too many lookups are pending",
     "[lookups] enabled is false",
 )
 (
@@ -153,12 +153,12 @@ class HttpLookupClient:
         """Start an HTTP lookup; the returned object completes within `seconds`."""
         self.last_id += 1
         lookup = HttpLookup(self, self.last_id)
-        question = HttpLookupRequest(
+        request = HttpLookupRequest(
             self.last_id, self.worker, max(1, round(seconds * 1_000)), url, content_type, body
         )
         self.counters.add(LOOKUPS, 1)
         if not self.pendings.start_operation(lookup, seconds, now) or not self.send(
-            question.encode()
+            request.encode()
         ):
             self._complete_lookup(lookup, failed_http_result(TOO_MANY_LOOKUPS))
         else:

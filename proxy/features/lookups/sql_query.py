@@ -35,7 +35,7 @@ FAILURE_TEXTS: Final = {
     QueryStatus.UNAVAILABLE: "no database can be asked",
     QueryStatus.FAILED: "the database has refused the statement",
     QueryStatus.TOO_LARGE: "the answer is too large",
-    QueryStatus.TOO_MANY: "too many questions are open",
+    QueryStatus.TOO_MANY: "too many queries are pending",
     QueryStatus.TOO_LATE: "no answer in time",
 }
 _READ_VERBS: Final = re.compile(r"\s*(SELECT|WITH)\b", re.IGNORECASE)

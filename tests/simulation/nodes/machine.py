@@ -132,7 +132,7 @@ def _shrink_shared_files() -> dict[Any, dict[str, Any]]:
     """Return replacements that make the files of fixed size small, and so quick to create."""
     small = [
         declare_transient_file("changes", "changes.ring", ChangeRing, 4_096),
-        declare_transient_file("questions", "questions.ring", Inbox, 1 << 18),
+        declare_transient_file("storage_queries", "questions.ring", Inbox, 1 << 18),
         declare_transient_file("traced", "traced.ring", Inbox, 1 << 18),
         declare_transient_file("gateways", "gateways.table", GatewayTable, 16),
     ]

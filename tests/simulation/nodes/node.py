@@ -280,7 +280,7 @@ class SimulatedNode:
 
     def _answer_queries(self, child: ChildProcessContext) -> None:
         """Act as the storage process of a database in which every user exists."""
-        for *_, message in child.tables.questions.pop_batch(100):
+        for *_, message in child.tables.storage_queries.pop_batch(100):
             query, rows = queries.decode_storage_query(message), []
             if query.kind == queries.QueryKind.SUBSCRIBER:
                 user = query.fields[0] or b""
@@ -326,7 +326,7 @@ class SimulatedNode:
             self.kill_process(role)
             self.on_crash(role)
             return inf
-        if not worker.child.tables.questions.is_empty:
+        if not worker.child.tables.storage_queries.is_empty:
             self._answer_queries(worker.child)
         if has_more or worker.layer.outbox:
             return 0.0

@@ -137,8 +137,8 @@ def test_error_in_find_password_fails_only_that_lookup(kit):
 def test_username_with_domain_gets_all_hashes():
     names = b"alice", b"office", b"example.com"
     full = b"alice@example.com"
-    question = SubscriberQuery(*names, use_domain=True, calculate_ha1=False, full_name=full)
-    assert question.encode_result_rows(subscriber_rows(question, "pw")) == pack_ha1s(
+    query = SubscriberQuery(*names, use_domain=True, calculate_ha1=False, full_name=full)
+    assert query.encode_result_rows(subscriber_rows(query, "pw")) == pack_ha1s(
         compute_all_ha1s(full, b"office", b"pw")
     )
 
@@ -153,12 +153,12 @@ def test_username_with_domain_gets_all_hashes():
     ],
 )
 def test_ha1_is_stored_in_column_of_its_algorithm(password, hashes):
-    question = SubscriberQuery(b"alice", b"example.com", use_domain=True, calculate_ha1=False)
-    assert subscriber_rows(question, password)[0][3:6] == hashes
+    query = SubscriberQuery(b"alice", b"example.com", use_domain=True, calculate_ha1=False)
+    assert subscriber_rows(query, password)[0][3:6] == hashes
     with pytest.raises(ValueError, match="1 to 256 bytes"):
-        subscriber_rows(question, b"p" * 257)
+        subscriber_rows(query, b"p" * 257)
     with pytest.raises(TypeError, match="a password must be str or bytes, not bytearray"):
-        subscriber_rows(question, bytearray(password))
+        subscriber_rows(query, bytearray(password))
 
 
 def test_find_password_must_be_async(tmp_path):

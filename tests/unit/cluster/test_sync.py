@@ -171,13 +171,13 @@ def test_snapshot_is_accepted_only_in_order_and_complete(frames):
     nodes.stores[1].commit(*ONE, "edge")
     nodes.clusters[1].resync_now(nodes.now)
     nodes.answers()
-    (question,) = SNAPSHOT_HEADER_STRUCT.unpack(nodes.asked()[1])
+    (request_id,) = SNAPSHOT_HEADER_STRUCT.unpack(nodes.asked()[1])
     nodes.give(1, OTHER)
     nodes.give(0, ONE)
     assert nodes.answers() == ["2 SYNC_ACK gap"]
     nodes.give(1, OTHER)
     assert nodes.answers() == ["2 SYNC_ACK"]
-    for each in (question, question, question - 1):
+    for each in (request_id, request_id, request_id - 1):
         end = SnapshotEnd(each, 2, snapshot_checksum([ONE, OTHER]))
         nodes.say(FrameKind.SNAPSHOT_END, 2, 1, end.encode(), frames)
     assert taker.is_synced() == (frames == 2)

@@ -193,7 +193,7 @@ class HttpGetScenario:
 
     def __init__(self, folder: Path, has_room: bool = True) -> None:
         self.answers: list[HttpResult] = []
-        self.questions: list[HttpLookupRequest] = []
+        self.queries: list[HttpLookupRequest] = []
         self.world = World(folder, policy=self.policy)
         worker = self.world.worker
         self.lookups = HttpLookupClient(3, 7 << 32, self.take, worker.pendings, worker.counters)
@@ -201,7 +201,7 @@ class HttpGetScenario:
         self.has_room = has_room
 
     def take(self, data: bytes) -> bool:
-        self.questions.append(HttpLookupRequest.decode(data))
+        self.queries.append(HttpLookupRequest.decode(data))
         return self.has_room
 
     async def policy(self, request: Request) -> None:
@@ -212,14 +212,12 @@ class HttpGetScenario:
 def test_http_get_returns_matching_result_once(tmp_path):
     asking = HttpGetScenario(tmp_path)
     asking.world.deliver(invite(1), PHONE)
-    (question,) = asking.questions
-    assert question == HttpLookupRequest((7 << 32) + 1, 3, 500, URL)
-    asking.lookups.on_result(
-        encode_http_result(question.lookup_id + 1, 200, LOOKUP_OK, b"not ours")
-    )
+    (query,) = asking.queries
+    assert query == HttpLookupRequest((7 << 32) + 1, 3, 500, URL)
+    asking.lookups.on_result(encode_http_result(query.lookup_id + 1, 200, LOOKUP_OK, b"not ours"))
     assert asking.answers == []
     for body in (b'{"x": 1}', b"again"):
-        asking.lookups.on_result(encode_http_result(question.lookup_id, 200, LOOKUP_OK, body))
+        asking.lookups.on_result(encode_http_result(query.lookup_id, 200, LOOKUP_OK, body))
     (answer,) = asking.answers
     assert (answer.ok, answer.json(), answer.failure) == (True, {"x": 1}, "")
     assert [sent.line for sent in asking.world.collect()] == ["486 Busy Here"]
@@ -237,14 +235,14 @@ class HttpPostScenario(HttpGetScenario):
 def test_http_post_passes_body_content_type_and_timeout(tmp_path):
     asking = HttpPostScenario(tmp_path)
     asking.world.deliver(invite(1), PHONE)
-    assert asking.questions == [HttpLookupRequest((7 << 32) + 1, 3, 250, URL, "text/csv", b"a,b")]
+    assert asking.queries == [HttpLookupRequest((7 << 32) + 1, 3, 250, URL, "text/csv", b"a,b")]
 
 
 def test_timeout_is_rounded_to_milliseconds_and_never_zero(tmp_path):
     asking = HttpGetScenario(tmp_path)
     for seconds in (1.001, 0.0001):
         asking.lookups.start_lookup(URL, None, "", seconds, asking.world.now)
-    assert [each.timeout_ms for each in asking.questions] == [1_001, 1]
+    assert [each.timeout_ms for each in asking.queries] == [1_001, 1]
     assert round_timeout(bounds.MAX_LOOKUP_SECONDS + 1) == bounds.MAX_LOOKUP_SECONDS
 
 
@@ -257,7 +255,7 @@ def test_timed_out_lookup_is_discarded(tmp_path):
     assert asking.answers == [HttpResult(failure="no answer in time")]
     assert asking.lookups.pending == {}
     assert asking.world.count("sipherd:lookup_failures") == 1
-    asking.lookups.on_result(encode_http_result(asking.questions[0].lookup_id, 200, LOOKUP_OK))
+    asking.lookups.on_result(encode_http_result(asking.queries[0].lookup_id, 200, LOOKUP_OK))
 
 
 @pytest.mark.parametrize("what_is_full", ["the ring", "those who wait"])
@@ -268,7 +266,7 @@ def test_lookup_fails_immediately_when_queue_is_full(tmp_path, what_is_full):
         fill_pending_slots(pendings)
     before = pendings.count
     asking.world.deliver(invite(1), PHONE)
-    assert asking.answers == [HttpResult(failure="too many questions are open")]
+    assert asking.answers == [HttpResult(failure="too many lookups are pending")]
     assert (asking.lookups.pending, pendings.count) == ({}, before)
     assert asking.world.count("sipherd:pendings_refused") == asking.has_room
     assert asking.world.count("sipherd:lookup_failures") == 1
@@ -282,21 +280,19 @@ def test_only_2xx_http_status_is_ok(status, ok):
 def test_lookup_failure_has_a_description(tmp_path):
     asking = HttpGetScenario(tmp_path)
     asking.world.deliver(invite(1), PHONE)
-    asking.lookups.on_result(
-        encode_http_result(asking.questions[0].lookup_id, 0, RESPONSE_TOO_LARGE)
-    )
+    asking.lookups.on_result(encode_http_result(asking.queries[0].lookup_id, 0, RESPONSE_TOO_LARGE))
     (answer,) = asking.answers
     assert (answer.ok, answer.failure) == (False, FAILURE_TEXTS[RESPONSE_TOO_LARGE])
     assert answer.json("nothing") == "nothing"
 
 
 def test_http_query_encoding_round_trip():
-    for question in (
+    for query in (
         HttpLookupRequest(1, 2, 3, URL),
         HttpLookupRequest(2**64 - 1, 63, 2**32 - 1, URL, "text/plain", b""),
         HttpLookupRequest(1, 2, 3, URL, "application/json", b"\0\xff" * 100),
     ):
-        assert HttpLookupRequest.decode(question.encode()) == question
+        assert HttpLookupRequest.decode(query.encode()) == query
 
 
 @pytest.mark.parametrize(
@@ -377,9 +373,9 @@ def test_policy_timeout_is_passed_to_database(kit):
     )
     asked: list[float] = []
 
-    def ask(*question: Any) -> None:
-        asked.append(question[3])
-        office.database.ask(*question)
+    def ask(*query: Any) -> None:
+        asked.append(query[3])
+        office.database.ask(*query)
 
     office.world.worker.features[PolicySqlClient] = PolicySqlClient(
         ask, office.world.worker.counters

@@ -293,7 +293,7 @@ def test_max_forwards_is_decremented(tmp_path, came, goes):
 def test_host_name_is_resolved_with_its_port(tmp_path):
     """With an explicit port, SRV records are not used (RFC 3263 §4.2)."""
     here, asked = world(tmp_path), []
-    here.worker.resolve = lambda *question: asked.append(question[:2])
+    here.worker.resolve = lambda *arguments: asked.append(arguments[:2])
     registered(
         here, "sip:bob@pc.example.org:5070", "192.0.2.2:5070", "<sip:edge.example.org:5080;lr>"
     )

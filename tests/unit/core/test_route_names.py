@@ -56,9 +56,9 @@ def test_initial_request_with_preloaded_route(world, route, answer, waits):
 
 def test_name_is_resolved_with_port_and_transport_but_ip_is_not(world):
     asked = []
-    world.worker.resolve = lambda *question: (
-        asked.append(question[:3]),
-        question[3](NextHopResult(())),
+    world.worker.resolve = lambda *arguments: (
+        asked.append(arguments[:3]),
+        arguments[3](NextHopResult(())),
     )
     for place in ("sip1.example.net:5070;transport=udp", "192.0.2.66"):
         route = f"Route: <sip:{place};lr>"

@@ -250,7 +250,7 @@ def test_topology_hidden_call_keeps_listener_of_each_party(tmp_path):
 def test_host_name_in_dialog_route_is_resolved_once(tmp_path):
     """No extra lookup checks whether the name is local."""
     here, asked = world(tmp_path), []
-    here.worker.resolve = lambda *question: asked.append(question[0])
+    here.worker.resolve = lambda *arguments: asked.append(arguments[0])
     cookie = here.worker.signer.route_cookie(b"c1", b"a").decode()
     route = f"Route: <sip:192.0.2.100:5060;lr;k={cookie}>, <sip:edge.example.org;lr>"
     here.deliver(request("BYE", headers=route, to_tag="b").data, CALLER)

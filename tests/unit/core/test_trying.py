@@ -54,7 +54,7 @@ def test_100_is_delayed_three_seconds_during_dns_lookup(tmp_path):
     world = World(tmp_path, on_request)
     world.worker.trying_after = 0.2
     asked = []
-    world.worker.resolve = lambda *question: asked.append(question)
+    world.worker.resolve = lambda *arguments: asked.append(arguments)
     sent = world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
     assert len(asked) == 1
     assert sent + world.wait(1.0) == []

@@ -442,8 +442,8 @@ FIELDS = st.lists(st.none() | st.binary(max_size=50), max_size=5)
 
 @given(FIELDS, st.lists(FIELDS, max_size=5))
 def test_storage_queries_and_results_round_trip(fields, rows):
-    question = StorageQuery(10, 3, 2**32 - 1, fields)
-    assert decode_storage_query(encode_storage_query(question)) == question
+    query = StorageQuery(10, 3, 2**32 - 1, fields)
+    assert decode_storage_query(encode_storage_query(query)) == query
     part = QueryResultPart(7, 1, True, rows)
     assert decode_result_part(encode_result_part(part)) == part
 

@@ -101,8 +101,8 @@ class GatewayTableCommands(CommandGroup):
             lambda: None if self._state_table.is_loading_from_db else True, RELOAD_TIMEOUT_S
         )
         before, loads = self._state_table.snapshot_generation, self._state_table.db_load_attempts
-        question = encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
-        if not storage_mailbox(self._child).put(question):
+        query = encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
+        if not storage_mailbox(self._child).put(query):
             raise CommandError(SERVER_ERROR, "The storage process is busy: try again")
         if (
             self._poll_until(

@@ -706,11 +706,13 @@ def test_plaintext_passwords_offer_every_algorithm(alice: Phone) -> None:
     assert len(alice.asked()) == 2
 
 
-@pytest.mark.parametrize("question", [b"sales", b"alice"])
-def test_failed_identity_lookup_gets_503(here: AuthWorld, alice: Phone, question: bytes) -> None:
+@pytest.mark.parametrize("failing_user", [b"sales", b"alice"])
+def test_failed_identity_lookup_gets_503(
+    here: AuthWorld, alice: Phone, failing_user: bytes
+) -> None:
     """Either the alias query or the query for the user's other URIs fails."""
     assert alice.register() == 200
-    here.database.refuses = {question}
+    here.database.refuses = {failing_user}
     line = alice.answering(alice.asked(to=b"sip:sales@example.com")[0])
     (answer,) = alice.send(headers=line, to=b"sip:sales@example.com")
     assert answer.status == 503, "and not 403, by which a phone gives up"

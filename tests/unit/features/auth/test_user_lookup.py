@@ -268,13 +268,13 @@ def test_slow_database_is_not_down_and_late_results_are_used(workers):
 
 def test_database_counts_as_slow_not_down_while_it_responds(workers):
     users = workers[0].auth.user_lookup
-    question = users.worker.features[Authentication].subscriber_query(
+    query = users.worker.features[Authentication].subscriber_query(
         b"alice", b"example.com", b"example.com"
     )
     users.mark_db_up()
     for seconds, is_away in ((1.9, False), (0.1, True)):
         workers[0].wait(seconds)
-        PendingUserQuery(users, question).finish(TIMED_OUT)
+        PendingUserQuery(users, query).finish(TIMED_OUT)
         assert users.is_db_down == is_away
 
 
@@ -318,11 +318,11 @@ def test_result_cached_just_before_waiting_is_returned_immediately(tmp_path: Pat
     """At startup the storage process preloads all users without notifying the workers."""
     world = AuthWorld(tmp_path)
     users = world.auth.user_lookup
-    question = world.auth.subscriber_query(b"alice", b"example.com", b"example.com")
-    assert users.get_cached(question) is None
-    users.cache.store_result(question.cache_key, RESULT_FOUND, b"password", world.worker.wall)
+    query = world.auth.subscriber_query(b"alice", b"example.com", b"example.com")
+    assert users.get_cached(query) is None
+    users.cache.store_result(query.cache_key, RESULT_FOUND, b"password", world.worker.wall)
     with pytest.raises(StopIteration) as found:
-        next(users.wait_for_result(question).__await__())
+        next(users.wait_for_result(query).__await__())
     assert found.value.value.body == b"password"
     assert not users.waiters
     assert not world.database.asked

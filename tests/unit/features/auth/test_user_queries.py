@@ -12,8 +12,8 @@ from proxy.sip.digest import DUMMY_HA1S, compute_all_ha1s
 @pytest.mark.parametrize(("use_domain", "asked"), [(True, b"example.com"), (False, None)])
 def test_domain_is_queried_only_with_use_domain(use_domain, asked):
     names = b"alice", b"realm", b"example.com"
-    question = SubscriberQuery(*names, use_domain=use_domain, calculate_ha1=True)
-    assert question.query_parameters() == [b"alice", asked]
+    query = SubscriberQuery(*names, use_domain=use_domain, calculate_ha1=True)
+    assert query.query_parameters() == [b"alice", asked]
 
 
 @pytest.mark.parametrize(
@@ -41,16 +41,14 @@ def test_domain_is_normalised():
     # without a match, the first row is used
     for domain, row in ((b"example.com", rows[2]), (b"example.net", rows[0])):
         names = b"alice", b"example.org", domain
-        question = SubscriberQuery(*names, use_domain=False, calculate_ha1=False)
-        assert question.encode_result_rows(rows) == question.encode_result_rows([row])
+        query = SubscriberQuery(*names, use_domain=False, calculate_ha1=False)
+        assert query.encode_result_rows(rows) == query.encode_result_rows([row])
 
 
 @pytest.mark.parametrize(("more", "ha1b"), [([b" %b " % (b"3" * 32)], b"3" * 32), ([], None)])
 def test_username_with_domain_uses_only_ha1b_column(more, ha1b):
-    question = SubscriberQuery(b"a", b"b", use_domain=True, calculate_ha1=False, full_name=b"a@b")
-    record = question.encode_result_rows(
-        [[b"a", b"b", None, b"0" * 32, b"1" * 64, b"2" * 64, *more]]
-    )
+    query = SubscriberQuery(b"a", b"b", use_domain=True, calculate_ha1=False, full_name=b"a@b")
+    record = query.encode_result_rows([[b"a", b"b", None, b"0" * 32, b"1" * 64, b"2" * 64, *more]])
     assert [subscriber.get_ha1(record, kind) for kind in range(3)] == [
         ha1b or DUMMY_HA1S[0],
         *DUMMY_HA1S[1:],
@@ -64,14 +62,11 @@ def test_hash_in_wrong_column_does_not_affect_other_hashes():
 
 def test_subscriber_record_stores_hashes_not_password():
     ha1s = compute_all_ha1s(b"alice", b"example.com", b" secret ")
-    question = SubscriberQuery(b"alice", b"example.com", use_domain=True, calculate_ha1=True)
+    query = SubscriberQuery(b"alice", b"example.com", use_domain=True, calculate_ha1=True)
     assert (
-        question.encode_result_rows([[b"Alice", b"example.com", b"secret", None, None, None]])
-        is None
+        query.encode_result_rows([[b"Alice", b"example.com", b"secret", None, None, None]]) is None
     )
-    record = question.encode_result_rows(
-        [[b"alice", b"example.com", b" secret ", None, None, None]]
-    )
+    record = query.encode_result_rows([[b"alice", b"example.com", b" secret ", None, None, None]])
     assert record is not None
     assert b"secret" not in record
     assert [subscriber.get_ha1(record, kind) for kind in range(3)] == list(ha1s)
@@ -79,7 +74,7 @@ def test_subscriber_record_stores_hashes_not_password():
     record = columns.encode_result_rows(
         [[b"alice", b"", b"secret", ha1s[0].upper(), b"", b"zz" * 32]]
     )
-    empty = question.encode_result_rows([[b"alice", b"", b"", *ha1s]])
+    empty = query.encode_result_rows([[b"alice", b"", b"", *ha1s]])
     for kept, found in ((record, ha1s[0]), (empty, DUMMY_HA1S[0]), (b"nonsense", DUMMY_HA1S[0])):
         assert kept is not None
         assert [subscriber.has_ha1(kept, kind) for kind in range(3)] == [

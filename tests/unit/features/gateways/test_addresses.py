@@ -133,7 +133,7 @@ def test_name_is_resolved_periodically_and_may_have_several_addresses(tmp_path):
     node, asked = Node(tmp_path), []
     node.told = NextHopResult((NORTH, MOVED))
     assert node.known() == ["north", "north"]
-    node.worker.resolve = lambda *question: asked.append(question[:3])
+    node.worker.resolve = lambda *arguments: asked.append(arguments[:3])
     for _ in range(60):
         node.here.now += 1
         node.here.sync_clock()

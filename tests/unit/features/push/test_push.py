@@ -405,14 +405,14 @@ def test_slow_push_service_does_not_block_call(phones, comes):
     asked: list[tuple[HttpLookup, Any]] = []
 
     class Slow(FakeWebServers):
-        def start_lookup(self, *question: Any) -> HttpLookup:
-            asked.append((HttpLookup(), question))
+        def start_lookup(self, *arguments: Any) -> HttpLookup:
+            asked.append((HttpLookup(), arguments))
             return asked[-1][0]
 
     phones.kit.world.worker.features[HttpLookupClient] = Slow()
     assert statuses(phones.kit.request("INVITE", "sip:bob@example.com")) == [100]
-    answer, question = asked[0]
-    assert question[2:4] == ("application/json", 10.0)
+    answer, arguments = asked[0]
+    assert arguments[2:4] == ("application/json", 10.0)
     if comes:
         phones.register()
         phones.kit.advance(0.3)

@@ -233,7 +233,8 @@ def test_peer_datagrams_and_rows_are_accepted_only_if_configured(wanted, child):
         cluster.on_frame(encode(Frame(kind, 1, 2, 7, 5, 1, b"SIP/2.0 200 OK\r\n\r\n")), 0, WALL)
     assert cluster.wire.counters["unknown_frames"] == (0 if wanted else 2)
     asked = [
-        decode_storage_query(data).query_id for *_, data in child.tables.questions.pop_batch(9)
+        decode_storage_query(data).query_id
+        for *_, data in child.tables.storage_queries.pop_batch(9)
     ]
     assert asked == [2] * wanted, "who has sent them, by whatever way"
 

@@ -339,7 +339,7 @@ def test_clusterer_follows_expected_timeline(world, child, lines):
     assert os.eventfd_read(child.reader_eventfds[READER_STORAGE]) == 2, "whenever some came"
     world.said.append(", ".join(f"{name} {count}" for name, count in world.did.items()))
     assert "\n".join(world.said) == COURSE.strip()
-    ((*_, asked),) = child.tables.questions.pop_batch(9)
+    ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
     assert decode_storage_query(asked) == StorageQuery(QueryKind.ROWS, CLUSTERER, 2, [b"more"])
     assert "nodes are not authenticated bind=127.0.0.1:5555" in "".join(lines)
 
@@ -356,7 +356,9 @@ def test_secure_clusterer_startup(of_database, world, child, lines, tmp_path):
     world.now, process = 9_000, ClustererProcess(child)
     process.run_iteration(())
     assert [each.links for each in process.clusters.values()] == [{}] * (not of_database)
-    asked = [decode_storage_query(data).kind for *_, data in child.tables.questions.pop_batch(9)]
+    asked = [
+        decode_storage_query(data).kind for *_, data in child.tables.storage_queries.pop_batch(9)
+    ]
     assert (asked, process.next_tick_at > world.now) == ([QueryKind.NODES] * of_database, True)
     assert "not authenticated" not in "".join(lines)
     for news in (
@@ -442,7 +444,7 @@ def test_reload_command_completes_once_nodes_are_loaded(world, child):
     child.clusterer_mailbox.put(order_of("reload"))
     process.run_iteration(())
     assert (process.commands.results, process.prepare_poll_timeout_ms()) == ({}, 0)
-    ((*_, asked),) = child.tables.questions.pop_batch(9)
+    ((*_, asked),) = child.tables.storage_queries.pop_batch(9)
     part = QueryResultPart(
         decode_storage_query(asked).query_id, QueryStatus.ANSWERED, False, [row(2), row(7)]
     )

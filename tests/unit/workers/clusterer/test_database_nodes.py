@@ -33,14 +33,14 @@ class Table:
     """Fake `clusterer` table that records the node lists derived from it."""
 
     def __init__(self) -> None:
-        self.questions = Mailbox.open(4096)
+        self.queries = Mailbox.open(4096)
         self.said: list[tuple[str, object]] = []
         log = SimpleNamespace(error=lambda event, **what: self.said.append((event, what)))
         config = SimpleNamespace(
             cluster=SimpleNamespace(from_database=True), node=SimpleNamespace(id=1)
         )
-        tables = SimpleNamespace(questions=self.questions.inbox)
-        fds = {READER_STORAGE: self.questions.eventfd}
+        tables = SimpleNamespace(storage_queries=self.queries.inbox)
+        fds = {READER_STORAGE: self.queries.eventfd}
         child = SimpleNamespace(config=config, tables=tables, reader_eventfds=fds, log=log)
         self.did: list[str] = []
         memory = SimpleNamespace(node_rows=None, write=lambda: self.did.append("write"))
@@ -69,8 +69,8 @@ class Table:
         """Serve `rows` at the next poll and return the IDs of the enabled nodes."""
         self.now += POLL_INTERVAL_MS
         self.nodes.tick(self.now)
-        for question in self.questions.pop_messages(9):
-            number = decode_storage_query(question).query_id
+        for query in self.queries.pop_messages(9):
+            number = decode_storage_query(query).query_id
             part = encode_result_part(QueryResultPart(number, status, False, list(rows)))
             assert self.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
         return [each.node_id for each in self.taken[-1] if each.enabled]
@@ -80,7 +80,7 @@ class Table:
 def table():  # type: ignore[no-untyped-def]
     made = Table()
     yield made
-    os.close(made.questions.eventfd)
+    os.close(made.queries.eventfd)
 
 
 def test_a_node_joins_and_leaves_by_its_row_alone(table):
@@ -117,7 +117,7 @@ def test_node_commands_survive_table_changes(table):
 
 def test_result_of_earlier_query_does_not_complete_reload(table):
     table.nodes.tick(POLL_INTERVAL_MS)
-    ((*_, number, _),) = map(decode_storage_query, table.questions.pop_messages(9))
+    ((*_, number, _),) = map(decode_storage_query, table.queries.pop_messages(9))
     table.nodes.reload(7)
     part = encode_result_part(QueryResultPart(number, QueryStatus.ANSWERED, False, [row(1)]))
     assert table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
@@ -132,7 +132,7 @@ def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
     for wait_ms in (0, QUERY_TIMEOUT_MS - 1, QUERY_TIMEOUT_MS):  # the first query is lost
         table.nodes.tick(POLL_INTERVAL_MS + wait_ms)
         asked.append(
-            [decode_storage_query(each).query_id for each in table.questions.pop_messages(9)]
+            [decode_storage_query(each).query_id for each in table.queries.pop_messages(9)]
         )
     assert [len(each) for each in asked] == [1, 0, 1]
     assert asked[0] != asked[2], "its answer may come all the same"
@@ -145,23 +145,23 @@ def test_nodes_are_applied_once_all_result_parts_have_arrived(table):
         table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)
     table.nodes.on_query_result(bytes((InternalMessage.STORAGE_RESULT,)) + part)  # a duplicate
     assert [[each.node_id for each in nodes] for nodes in table.taken] == [[1, 2, 3]]
-    for now, questions in ((2 * POLL_INTERVAL_MS - 1, 0), (2 * POLL_INTERVAL_MS, 1)):
+    for now, queries in ((2 * POLL_INTERVAL_MS - 1, 0), (2 * POLL_INTERVAL_MS, 1)):
         table.nodes.tick(now)
-        assert len(table.questions.pop_messages(9)) == questions
+        assert len(table.queries.pop_messages(9)) == queries
 
 
 def test_reload_command_queries_immediately(table):
     table.hold(row(1))
     table.nodes.reload(7)
     table.nodes.tick(table.now + 1)
-    assert len(table.questions.pop_messages(9)) == 1
+    assert len(table.queries.pop_messages(9)) == 1
 
 
 def test_database_is_not_queried_for_nodes_from_file(table):
     table.topology.child.config.cluster.from_database = False
     nodes = NodeListLoader(table.topology, table.nodes._commands)
     nodes.tick(POLL_INTERVAL_MS), nodes.reload(7)
-    assert table.questions.pop_messages(9) == []
+    assert table.queries.pop_messages(9) == []
     assert [(order, words != "") for order, words in table.answers] == [(7, True)]
 
 
@@ -184,10 +184,10 @@ def test_unreachable_database_keeps_nodes(table):
     assert order == 7
     assert "the node list is unchanged" in failure
     table.nodes.tick(table.now + QUERY_TIMEOUT_MS)
-    assert table.questions.pop_messages(9) == [], "the order is over"
+    assert table.queries.pop_messages(9) == [], "the order is over"
     table.hold(status=QueryStatus.UNAVAILABLE)
     table.nodes.tick(table.now + QUERY_TIMEOUT_MS)
-    assert len(table.questions.pop_messages(9)) == 1, "a look that has failed is soon repeated"
+    assert len(table.queries.pop_messages(9)) == 1, "a look that has failed is soon repeated"
 
 
 GIVEN = ["4", "2", "3", "bin:10.0.0.3:5555", "0", "6", "20", "sip:10.0.0.3", "a,seed", "office"]

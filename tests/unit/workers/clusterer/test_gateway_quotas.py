@@ -410,10 +410,10 @@ def test_suspect_gateway_is_pinged_at_once_and_disabled_one_never(berlin, monkey
     berlin.tick()
     assert len(asked) == 1
     (group,) = berlin.keeper._definitions.groups.values()
-    for enabled, questions in ((False, 1), (True, 2)):
+    for enabled, queries in ((False, 1), (True, 2)):
         set_enabled_override(group.members[0], enabled, berlin.keeper._state_store, WALL)
         berlin.tick()
-        assert len(asked) == questions
+        assert len(asked) == queries
 
 
 def test_ping_is_retried_if_no_worker_accepted_it(berlin, monkeypatch):
@@ -614,16 +614,16 @@ class Storage:
     """Fake storage process that finishes a load in progress, then one load per request."""
 
     def __init__(self, child: ChildProcessContext) -> None:
-        self.table, self.questions = child.tables.gateways, 1
+        self.table, self.queries = child.tables.gateways, 1
         self.table.set_loading_from_db(True)
 
-    def put(self, _question: bytes) -> bool:
-        self.questions += 1
+    def put(self, _query: bytes) -> bool:
+        self.queries += 1
         return True
 
     def beat(self) -> None:
-        if self.questions:
-            self.questions -= 1
+        if self.queries:
+            self.queries -= 1
             self.table.publish_generation(self.table.snapshot_generation + 1)
             self.table.count_db_load_attempt()
             self.table.set_loading_from_db(False)

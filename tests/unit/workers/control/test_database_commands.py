@@ -53,8 +53,8 @@ class Storage:
         self.asked: list[tuple[int, list[bytes | None]]] = []
 
     def put(self, message: bytes) -> bool:
-        question = decode_storage_query(message)
-        self.asked.append((question.kind, list(question.fields)))
+        query = decode_storage_query(message)
+        self.asked.append((query.kind, list(query.fields)))
         if self.answers:
             self.status["flushes"] += 1  # type: ignore[operator]
             self.page.write(orjson.dumps(self.status))

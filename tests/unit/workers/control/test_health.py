@@ -247,14 +247,14 @@ def test_server_of_another_user_cannot_be_queried(tmp_path):
     try:
         found = health.check_health(tmp_path)
         assert (found.status, found.is_serving) == (HealthStatus.UNKNOWN, False)
-        for question in (
+        for send_request in (
             partial(send_command, tmp_path, "ps", []),
             partial(reload_server, tmp_path),
         ):
             with pytest.raises(
                 SipherdError, match="belongs to another user: run this command as root"
             ) as refused:
-                question()
+                send_request()
             assert refused.value.exit_status is ExitStatus.NOT_ALLOWED
     finally:
         os.seteuid(user)

@@ -576,9 +576,9 @@ def heard(child: ChildProcessContext, since: int) -> Iterator[str]:
             words = re.sub("[\1-\x1f]", lambda sign: str(ord(sign[0])), data[1:].decode())
             words = words.replace("\0", " ")
             yield f"worker {place + 1}: {InternalMessage(data[0]).name} {words}"
-    for *_, data in tables.questions.pop_batch(99):
-        question = decode_storage_query(data)
-        yield f"storage: {QueryKind(question.kind).name} {b' '.join(question.fields).decode()}"
+    for *_, data in tables.storage_queries.pop_batch(99):
+        query = decode_storage_query(data)
+        yield f"storage: {QueryKind(query.kind).name} {b' '.join(query.fields).decode()}"
     for *_, data in tables.events.pop_batch(99):
         event = HistoryEvent.decode(data)
         yield f"history: {EventKind(event.kind).name} {event.who.decode()} {event.phrase.decode()}"

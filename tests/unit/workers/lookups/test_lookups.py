@@ -190,7 +190,7 @@ def test_results_for_busy_worker_are_delivered_later(play):
 
 def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
     """Redirects are not followed, because they could point at hosts only this machine reaches."""
-    questions = {
+    expected = {
         ("300", None): (200, LOOKUP_OK),  # the maximum size in bytes that the settings allow
         ("301", None): (0, RESPONSE_TOO_LARGE),
         ("pieces", None): (0, RESPONSE_TOO_LARGE),
@@ -202,17 +202,17 @@ def test_worker_receives_status_and_failure_of_each_lookup(play, lines):
     }
 
     async def ask(asker: HttpLookupService, url: str) -> None:
-        for number, (path, body) in enumerate(questions):
+        for number, (path, body) in enumerate(expected):
             where = "http://[" if path == "[" else f"{url}{path}"
-            question = HttpLookupRequest(number, 1, 30_000, where, "text/x", body)
-            asker.start_query(question)
+            query = HttpLookupRequest(number, 1, 30_000, where, "text/x", body)
+            asker.start_query(query)
             await finish_queries(asker)
         odd = HttpLookupRequest(
             9, 1, 30_000, f"{url}posted?password=secret", "text/x\r\nA: b", b"x"
         )
         asker.start_query(odd)
 
-    assert [said[1:] for said in play(ask)] == [*questions.values(), (0, LOOKUP_UNREACHABLE)]
+    assert [said[1:] for said in play(ask)] == [*expected.values(), (0, LOOKUP_UNREACHABLE)]
     assert sum("HTTP lookup failed" in line for line in lines) == 2
     assert "http:" not in "".join(lines), "a URL may hold a password"
     assert "HTTP lookup failed host=127.0.0.1 error=ValueError" in lines[-1]

@@ -51,8 +51,8 @@ def push(child, tmp_path) -> Callable[[Pusher, int], list[int]]:
         asker = HttpLookupService(child, Mailbox.open(4_096))
         # serves other providers only
         asker.services = PushServiceClient(PushSettings(google_account=account))
-        question = HttpLookupRequest(1, 0, 5_000, PUSH_URL, "application/json", PUSH)
-        said = [await asker.send_push(question) for _ in range(times)]
+        request = HttpLookupRequest(1, 0, 5_000, PUSH_URL, "application/json", PUSH)
+        said = [await asker.send_push(request) for _ in range(times)]
         await asker.client.close()
         await asyncio.sleep(0.01)  # for both ends to close their sockets
         server.close()

@@ -117,11 +117,11 @@ def test_auth_drop_without_user_clears_cache(child, tables):
 def test_next_query_discards_timed_out_queries(child, tmp_path_factory):
     world = World(tmp_path_factory.mktemp("world"))
     child.reader_eventfds = [-1] * 9  # no reader needs a wakeup
-    questions = StorageClient(child, world.worker)
+    client = StorageClient(child, world.worker)
     for seconds in (0, LATE_RESULT_WINDOW_S + 1, 0):
-        questions.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
+        client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], Pending())
         world.wait(seconds)
-    assert list(questions.open_queries) == [3]
+    assert list(client.open_queries) == [3]
 
 
 def test_lists_complete_with_first_version_storage_status(child, tables):

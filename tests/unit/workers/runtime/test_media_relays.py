@@ -157,10 +157,10 @@ def test_relay_response_is_received_on_sending_socket():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as engine:
         engine.bind(("127.0.0.1", 0))
         engine.settimeout(20)
-        for question in (b"one", b"two"):
-            sockets.send(f"127.0.0.1:{engine.getsockname()[1]}", question)
+        for command in (b"one", b"two"):
+            sockets.send(f"127.0.0.1:{engine.getsockname()[1]}", command)
         asked = [engine.recvfrom(99) for _ in range(2)]
-        assert [question for question, _ in asked] == [b"one", b"two"]
+        assert [command for command, _ in asked] == [b"one", b"two"]
         for answer in (b"bad", b"good" * 10_000):
             engine.sendto(answer, asked[0][1])
         ((fd, reads, writes),) = watched

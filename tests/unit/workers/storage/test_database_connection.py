@@ -446,7 +446,7 @@ def test_unresponsive_postgresql_connection_is_closed(ends, words):
         peers[0].shutdown(socket.SHUT_WR)
     with peers[0], pytest.raises(psycopg.OperationalError, match=words):
         connection.execute("SELECT 1")
-    assert connection.closed, "its answer would be taken for that to the next question"
+    assert connection.closed, "its answer would be taken for that to the next query"
 
 
 def test_value_that_driver_cannot_send_raises_bad_statement():

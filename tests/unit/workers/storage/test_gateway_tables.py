@@ -91,7 +91,7 @@ def wait_for(tables: GatewayTableLoader) -> None:
 def obey_commands(tables: GatewayTableLoader, monkeypatch: pytest.MonkeyPatch) -> None:
     """Make reload commands load the tables synchronously."""
 
-    def read(_question: bytes) -> bool:
+    def read(_query: bytes) -> bool:
         tables._load(configured_gateway_tables(tables._child.config))
         return True
 

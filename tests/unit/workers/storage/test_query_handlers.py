@@ -83,9 +83,9 @@ class Noting(StorageQueryHandler):
 
     heard: dict[int, tuple[int, list[Fields]]]
 
-    def send_result(self, question: StorageQuery, status: int, rows: list[Fields]) -> None:
-        assert question.query_id not in self.heard, "answered twice"
-        self.heard[question.query_id] = status, rows
+    def send_result(self, query: StorageQuery, status: int, rows: list[Fields]) -> None:
+        assert query.query_id not in self.heard, "answered twice"
+        self.heard[query.query_id] = status, rows
 
 
 @pytest.fixture
@@ -188,7 +188,7 @@ def test_row_fields_are_returned_in_column_order(answerer, kind, table, asked, l
         rows = [told] if fields in asked else []
         assert answerer.heard[number] == (QueryStatus.ANSWERED, rows)
     answerer.handle_query(StorageQuery(kind, 0, 99, [b"alice"]))
-    assert answerer.heard[99][0] == QueryStatus.FAILED, "half a question"
+    assert answerer.heard[99][0] == QueryStatus.FAILED, "half a query"
     answerer.handle_query(StorageQuery(kind, 0, 100, []))
     assert (answerer.heard[100][0] == QueryStatus.ANSWERED) == ([] in asked)
 
@@ -313,24 +313,24 @@ def world(child: ChildProcessContext, tmp_path: Path) -> Iterator[World]:
 
 
 def test_query_is_retried_when_queue_is_full(child, world):
-    ring = child.tables.questions
+    ring = child.tables.storage_queries
     fill(ring)
     child.index = 3
-    questions = StorageClient(child, world.worker)
+    client = StorageClient(child, world.worker)
     first, second = Pending(), Pending()
-    questions.query(QueryKind.DOMAINS, [], first)
+    client.query(QueryKind.DOMAINS, [], first)
     world.wait(0.5)
     assert not first.done
     ring.pop_batch(100_000)
     world.wait(0.2)
     (asked,) = [decode_storage_query(data) for *_, data in ring.pop_batch(10)]
     assert (asked.kind, asked.sender_worker, asked.query_id) == (QueryKind.DOMAINS, 3, 1)
-    questions.on_result_part(b"\1")
+    client.on_result_part(b"\1")
     assert not first.done, "that was no answer"
-    questions.on_result_part(encode_result_part(QueryResultPart(1, QueryStatus.FAILED, False, [])))
+    client.on_result_part(encode_result_part(QueryResultPart(1, QueryStatus.FAILED, False, [])))
     assert first.result == StorageResult(QueryStatus.FAILED, [])
     fill(ring)
-    questions.query(QueryKind.DOMAINS, [], second)
+    client.query(QueryKind.DOMAINS, [], second)
     world.wait(1.2)
     assert second.result is TIMED_OUT
     ring.pop_batch(100_000)
@@ -351,48 +351,48 @@ class NotingPending(Pending):
 
 
 def test_late_result_is_delivered_but_query_eventually_discarded(child, world, monkeypatch):
-    questions = StorageClient(child, world.worker)
+    client = StorageClient(child, world.worker)
     late, never = NotingPending(), NotingPending()
     for pending in (late, never):
-        questions.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], pending)
+        client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], pending)
     world.wait(1.2)
     assert late.heard == never.heard == [TIMED_OUT]
-    questions.on_result_part(
+    client.on_result_part(
         encode_result_part(QueryResultPart(1, QueryStatus.ANSWERED, False, [[b"row"]]))
     )
     assert late.heard == [TIMED_OUT, StorageResult(QueryStatus.ANSWERED, [[b"row"]])]
-    assert list(questions.open_queries) == [2]
+    assert list(client.open_queries) == [2]
     world.wait(LATE_RESULT_WINDOW_S)
-    questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     world.wait(1.2)
     monkeypatch.setattr(storage_client, "MAX_OPEN_QUERIES", 1)
-    questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
-    assert list(questions.open_queries) == [3, 4], "the oldest goes with the next question"
-    questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
-    assert list(questions.open_queries) == [4, 5]
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    assert list(client.open_queries) == [3, 4], "the oldest goes with the next query"
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    assert list(client.open_queries) == [4, 5]
     while world.worker.pendings.start_operation(Pending(), 60.0, world.worker.now):
         refused = Pending()
-    questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], refused)
-    assert (refused.result, list(questions.open_queries)) == (TIMED_OUT, [4, 5])
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], refused)
+    assert (refused.result, list(client.open_queries)) == (TIMED_OUT, [4, 5])
 
 
 def test_query_with_longer_timeout_is_answered_later(child, world):
     """This also holds when the query numbers wrap around."""
-    questions = StorageClient(child, world.worker, first=0xFFFF_FFFE)
+    client = StorageClient(child, world.worker, first=0xFFFF_FFFE)
     patient, usual = NotingPending(), NotingPending()
-    questions.query(
+    client.query(
         QueryKind.SUBSCRIBER, [b"alice", b"example.com"], patient, 2 * LATE_RESULT_WINDOW_S
     )
-    questions.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], usual)
-    assert list(questions.open_queries) == [0xFFFF_FFFF, 0]
+    client.query(QueryKind.SUBSCRIBER, [b"alice", b"example.com"], usual)
+    assert list(client.open_queries) == [0xFFFF_FFFF, 0]
     world.wait(LATE_RESULT_WINDOW_S + 1)
-    questions.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
+    client.query(QueryKind.SUBSCRIBER, [b"bob", b"example.com"], Pending())
     assert (patient.heard, usual.heard) == ([], [TIMED_OUT])
-    questions.on_result_part(
+    client.on_result_part(
         encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, True, [[b"row"]]))
     )
     assert patient.heard == [], "there is more"
-    questions.on_result_part(
+    client.on_result_part(
         encode_result_part(QueryResultPart(0xFFFF_FFFF, QueryStatus.ANSWERED, False, [[b"last"]]))
     )
     assert patient.heard == [StorageResult(QueryStatus.ANSWERED, [[b"row"], [b"last"]])]
@@ -460,18 +460,18 @@ def test_query_burst_preloads_all_subscribers_if_realms_are_known(
     is_read = state == RESULT_FOUND
     assert began == [is_read, False, is_read], "what has been read holds for a while"
     realm = {"use_domain": True, "calculate_ha1": child.config.auth.calculate_ha1}
-    question = SubscriberQuery(b"alice", b"example.com", **realm)
+    query = SubscriberQuery(b"alice", b"example.com", **realm)
     known = build_query_cache(child.config.auth, child.tables.access_tables).get_result(
-        question.cache_key
+        query.cache_key
     )
-    kept = question.encode_result_rows([[*(each.encode() for each in last), b"", b""]])
+    kept = query.encode_result_rows([[*(each.encode() for each in last), b"", b""]])
     assert (known.state, known.body) == (state, kept if is_read else b"")
     if is_read:
         cache = build_query_cache(child.config.auth, child.tables.access_tables)
         # only entries about to expire are fetched again
         for later, fetched in ((74, now), (75, now + 75)):
             groups.last_row_id = ROWS_PER_PAGE
-            assert (groups.tick(now + later), cache.get_result(question.cache_key).fetched_at) == (
+            assert (groups.tick(now + later), cache.get_result(query.cache_key).fetched_at) == (
                 False,
                 fetched,
             )

@@ -187,8 +187,8 @@ class Storage:
     def parts(self, kind: QueryKind, *fields: int | bytes) -> list[QueryResultPart]:
         """Send a query to the storage process and return the result parts with their status."""
         told = [each if isinstance(each, bytes) else b"%d" % each for each in fields]
-        question = encode_storage_query(StorageQuery(kind, 0, 0, [*told]))
-        assert self.child.tables.questions.push(0, b"", 0, question)
+        query = encode_storage_query(StorageQuery(kind, 0, 0, [*told]))
+        assert self.child.tables.storage_queries.push(0, b"", 0, query)
         self.turn()
         came = [data for *_, data in self.child.tables.inbox(0).pop_batch(9)]
         return [
@@ -637,11 +637,11 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
     assert not phones.continue_rescan()
     assert storage.play()[0] == {*names}
     answers, keys = get_subscriber_cache(child, child.tables.access_tables), []
-    child.tables.questions.push(0, b"", 0, b"no question")
+    child.tables.storage_queries.push(0, b"", 0, b"no query")
     for number, name in enumerate(each.encode() for each in names):
         keys.append(subscriber_cache_key(name, b"example.com", b"", b""))
-        question = StorageQuery(QueryKind.SUBSCRIBER, 0, number, [name, b"example.com"])
-        child.tables.questions.push(0, b"", 0, encode_storage_query(question))
+        query = StorageQuery(QueryKind.SUBSCRIBER, 0, number, [name, b"example.com"])
+        child.tables.storage_queries.push(0, b"", 0, encode_storage_query(query))
     storage.turn()
     came = [
         data
@@ -649,7 +649,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         if data[0] == InternalMessage.STORAGE_RESULT
     ]
     assert [decode_result_part(data[1:]).rows[0][0].decode() for data in came] == [*names]
-    assert (child.tables.slots.counter_total(ids.STORAGE_QUESTIONS), answers.table.count) == (6, 0)
+    assert (child.tables.slots.counter_total(ids.STORAGE_QUERIES), answers.table.count) == (6, 0)
     storage.ask(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
     assert {answers.get_result(key).state for key in keys} == {RESULT_FOUND}
 
@@ -1466,7 +1466,7 @@ def test_policy_change_goes_to_first_usable_database(storage, monkeypatch, lines
     with pytest.raises(DatabaseUnavailable):
         storage.process.stores.fetch_rows(text("SELECT 1"))
     assert storage.parts(QueryKind.QUERY, b"no query")[0].status == QueryStatus.FAILED
-    assert storage.parts(QueryKind.SUBSCRIBER, b"half a question")[0].status == QueryStatus.FAILED
+    assert storage.parts(QueryKind.SUBSCRIBER, b"half a query")[0].status == QueryStatus.FAILED
     assert storage.parts(QueryKind.LOOKUP, b"for another mode") == []
     monkeypatch.setattr(policy_sql_pool, "MAX_QUEUED_QUERIES", 0)
     (part,) = storage.parts(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
@@ -1564,8 +1564,8 @@ def test_status_shows_state_of_each_database(storage):
     breaker, found = storage.process.stores.stores[0].database.breaker, []
     breaker.retry_at = inf
     for again in (b"0", b"1"):
-        question = StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"1", again])
-        storage.process.handle_db_set(question)
+        query = StorageQuery(QueryKind.SET_DATABASE, 0, 0, [b"0", b"1", again])
+        storage.process.handle_db_set(query)
         found.append(breaker.retry_at)
     assert found == [inf, 0.0], "tried again at once, if that is wanted"
     breaker.record_success(), storage.process.publish_status()
@@ -1661,7 +1661,7 @@ def test_changes_wake_process_only_in_write_through_modes(storage, is_woken):
     assert storage.child.tables.changes.is_reader_sleeping(READER_STORAGE) == is_woken
     storage.register("a")
     assert storage.process._announce_sleep() != is_woken
-    storage.child.tables.questions.push(0, b"", 0, b"no question")
+    storage.child.tables.storage_queries.push(0, b"", 0, b"no query")
     assert not storage.process._announce_sleep()
     storage.play()
 
@@ -1715,10 +1715,10 @@ def test_unwritten_changes_are_logged_at_shutdown(storage, lines, monkeypatch):
     storage.process.shut_down()  # with nothing to be written
     storage.register("a"), storage.register("b"), storage.register("c")
     monkeypatch.setattr(process, "MAX_CHANGES_PER_TICK", 1)
-    storage.child.tables.questions.push(0, b"", 0, b"a last question")
+    storage.child.tables.storage_queries.push(0, b"", 0, b"a last query")
     storage.process.shut_down()
     (told,) = (line for line in lines if "changes not written" in line)
-    assert ("records=3" in told, storage.child.tables.questions.is_empty) == (True, True)
+    assert ("records=3" in told, storage.child.tables.storage_queries.is_empty) == (True, True)
     assert not [*storage.child.config.node.runtime_dir.glob("*.db-wal")], "the files are closed"
 
 

@@ -292,7 +292,7 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
     held.revision_board.offer_revision(), held.revision_board.commit_or_withdraw(should_commit=True)
     held.revision_board.set_active_revision(family.slots[1].row, 1)
     held.allocate_for_workers([Endpoint("127.0.0.2", free_port())], [3])
-    held.lookups_mailbox.put(b"a question"), held.clusterer_mailbox.put(b"an order")
+    held.lookups_mailbox.put(b"a query"), held.clusterer_mailbox.put(b"an order")
     state = build_upgrade_state(held, family, is_reload_pending=False)
     assert (state.command, state.before.command) == (
         held.program_history.command,
@@ -312,7 +312,7 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
     assert (state.settings, state.counters) == (restart_only_settings(held.config), NAMES[:163])
     assert [getattr(taken, name) for name in same] == [getattr(held, name) for name in same]
     assert (taken.lookups_mailbox.pop_messages(9), taken.clusterer_mailbox.pop_messages(9)) == (
-        [b"a question"],
+        [b"a query"],
         [b"an order"],
     )
     assert taken.stream_tables.listener_descriptors() == held.stream_tables.listener_descriptors()

@@ -32,7 +32,7 @@ from workers.udp.event_loop import IDLE_SECONDS, WorkerEventLoop
 BATCH = 64
 FEWEST = 8
 BRIEF = 0.01
-QUESTION = (
+OPTIONS_REQUEST = (
     b"OPTIONS sip:192.0.2.100 SIP/2.0\r\nVia: SIP/2.0/UDP 192.0.2.1;branch=z9hG4bK%d\r\n"
     b"Max-Forwards: 70\r\nFrom: <sip:a@example.com>;tag=1\r\nTo: <sip:192.0.2.100>\r\n"
     b"Call-ID: 1\r\nCSeq: 1 OPTIONS\r\nContent-Length: 0\r\n\r\n"
@@ -87,7 +87,7 @@ def test_send_failure_is_logged_with_reason(loop, world):
         loop.socket_by_listener[0] = sender
         everybody = parse_address(b"127.255.255.255", 5060)
         gone = address_with_transport(PEER, TLS, 7)
-        loop.layer.outbox = [(QUESTION, everybody, 0, None)] * 2
+        loop.layer.outbox = [(OPTIONS_REQUEST, everybody, 0, None)] * 2
         loop.send_outbox()
         assert (loop.counters.get(ids.SEND_ERRORS), loop.counters.get(ids.SENT_DATAGRAMS)) == (2, 0)
         del world.log.events[1:]
@@ -243,7 +243,7 @@ class Asked(Queued):
     def receive(
         self, dispatch: object, now_ns: int, most_ns: int, batch: list[object], limit: int
     ) -> int:
-        batch += [(0, PEER.sockaddr, now_ns, QUESTION % n) for n in range(self.count)]
+        batch += [(0, PEER.sockaddr, now_ns, OPTIONS_REQUEST % n) for n in range(self.count)]
         return self.count
 
     def send(self, outbox: list[object], failed: list[object]) -> None:
@@ -435,8 +435,8 @@ def test_messages_are_sent_from_their_listeners_socket(loop, world):
     loop.layer.outbox = [(b"to 0", PEER, 0, None), (b"to 3", PEER, 3, None)]
     senders[3].last_send_errno = errno.EMSGSIZE
     loop.layer.send_stateless(b"x" * 999, nobody, 3)
-    loop.layer.send_request(b"z9hG4bKw", "OPTIONS", QUESTION % 2, nobody, 0, Clumsy(), 0.0)
-    loop.layer.send_request(b"z9hG4bKx", "OPTIONS", QUESTION % 1, nobody, 3, caller, 0.0)
+    loop.layer.send_request(b"z9hG4bKw", "OPTIONS", OPTIONS_REQUEST % 2, nobody, 0, Clumsy(), 0.0)
+    loop.layer.send_request(b"z9hG4bKx", "OPTIONS", OPTIONS_REQUEST % 1, nobody, 3, caller, 0.0)
     loop.send_outbox()
     assert [each.sent for each in senders.values()] == [[b"to 0"], [b"to 3"]]
     assert (caller.failures, loop.counters.get(ids.INTERNAL_ERRORS)) == (1, 1)
@@ -449,10 +449,10 @@ def test_listen_handles_internal_messages_and_returns_sip_messages(loop):
     heard: list[bytes] = []
     loop.core.worker.internal_messages[9] = heard.append
     loop.inbox.push(0xFFFF, b"", 0, b"\x09news")
-    loop.inbox.push(0, PEER.sockaddr, 0, QUESTION % 1)
+    loop.inbox.push(0, PEER.sockaddr, 0, OPTIONS_REQUEST % 1)
     loop.once_per_second_tasks.append(lambda: heard.append(b"a second"))
     before = time.monotonic()
-    assert [data for *_, data in loop.process_internal_messages()] == [QUESTION % 1]
+    assert [data for *_, data in loop.process_internal_messages()] == [OPTIONS_REQUEST % 1]
     assert (heard, loop.layer.outbox) == ([b"news", b"a second"], [])
     assert before <= loop.worker.now <= time.monotonic()
 

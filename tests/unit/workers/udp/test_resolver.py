@@ -280,7 +280,7 @@ def test_truncated_response_is_retried_over_tcp(make_loop, server):
     with socket.create_server(server.socket.getsockname()) as listener:
         loop.resolver.resolve(b"h.example", 5060, b"", loop.found.append)
         wait_for(listener)
-        assert loop.has_wanted_to_write, "the question goes out as soon as the connection stands"
+        assert loop.has_wanted_to_write, "the query goes out as soon as the connection stands"
         with listener.accept()[0] as there:
             wait_for(there)
             answer = server.answer(there.recv(4_096)[2:], by_tcp=True)

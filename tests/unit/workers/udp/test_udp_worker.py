@@ -758,8 +758,8 @@ def test_http_lookup_carries_worker_position_and_unique_number(child, tmp_path):
         create_http_lookups(child, child.lookups_mailbox, worker).start_lookup(
             "http://127.0.0.1/", None, "", 1.0, worker.now
         )
-    (question,) = map(HttpLookupRequest.decode, child.lookups_mailbox.pop_messages(9))
-    assert (question.worker_index, question.lookup_id >> 32) == (1, os.getpid())
+    (query,) = map(HttpLookupRequest.decode, child.lookups_mailbox.pop_messages(9))
+    assert (query.worker_index, query.lookup_id >> 32) == (1, os.getpid())
 
 
 def test_user_lookups_query_database_and_are_shared_with_other_workers(child, tmp_path):
@@ -804,10 +804,10 @@ def test_reload_keeps_domains_from_database(child, tmp_path):
         child.prepare(child)()
         assert worker.identity.domains.is_local_host(b"new.example")
         assert worker.registrar.rules.domains.is_local_host(b"new.example")
-        questions = child.tables.questions
-        questions.pop_batch(99)
+        queries = child.tables.storage_queries
+        queries.pop_batch(99)
         worker.internal_messages[InternalMessage.RELOAD_LIST](bytes((ADDRESSES_LIST,)))
-        ((*_, asked),) = questions.pop_batch(99)
+        ((*_, asked),) = queries.pop_batch(99)
         assert decode_storage_query(asked).kind == QueryKind.ADDRESSES
         assert (
             worker.internal_messages[InternalMessage.CREDENTIALS]
@@ -1039,11 +1039,11 @@ def test_worker_sleeps_longer_while_no_timer_is_pending(child, tmp_path, setting
         for later in (0.9, 0.2):
             worker.set_time(worker.now + later, worker.wall_ms)
             rests.append(office.worker.max_sleep_s())
-        question = Pending()
-        worker.pendings.start_operation(question, 1.0, worker.now)
+        query = Pending()
+        worker.pendings.start_operation(query, 1.0, worker.now)
         rests.append(office.worker.max_sleep_s())
-        question.finish(None)
-        office.worker.resolver.active_lookups[b"gw"] = question
+        query.finish(None)
+        office.worker.resolver.active_lookups[b"gw"] = query
         rests.append(office.worker.max_sleep_s())
         office.worker.resolver.active_lookups.clear()
         office.order(WorkerCommand.DRAIN)
