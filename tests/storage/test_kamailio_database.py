@@ -18,6 +18,7 @@ from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import options_ping, wait_for, wait_until
 from loadtests.phones.credentials import Credentials
 from loadtests.phones.phone import Phone
+from proxy.errors import SipherdError
 from tests.storage.conftest import only_on
 from workers.settings.sections import Config
 from workers.storage.gateway_tables import describe_invalid_rows
@@ -288,6 +289,16 @@ def test_owner_is_recognized_from_subscriber_alone(tmp_path, columns, owner):
     url = f"sqlite:///{tmp_path}/a.db"
     execute(url, f"CREATE TABLE subscriber ({columns})")
     assert describe_schema(url)[0].startswith(owner)
+
+
+def test_tables_are_created_beside_lcr_tables_without_subscriber(tmp_path):
+    (tmp_path / "a.db").touch()
+    url = f"sqlite:///{tmp_path}/a.db"
+    execute(url, "CREATE TABLE lcr_gw (id INTEGER)")
+    assert "table registrant created" in create_tables(url)
+    assert upgrade_tables(url) == []
+    with pytest.raises(SipherdError, match="table subscriber is missing"):
+        run_in_db_transaction(url, lambda each: inspect(each).get_columns("subscriber"))
 
 
 @only_on("postgresql")

@@ -8,7 +8,7 @@ import sqlite3
 from typing import Any, Final
 
 from sqlalchemy import ExceptionContext
-from sqlalchemy.exc import DBAPIError, SQLAlchemyError
+from sqlalchemy.exc import DBAPIError, NoSuchTableError, SQLAlchemyError
 
 
 class DatabaseErrorKind(enum.Enum):
@@ -162,6 +162,8 @@ def attach_sqlstate(context: ExceptionContext) -> None:
 
 def database_error_text(error: SQLAlchemyError) -> str:
     """Return the database's error message for the log, without statement or values."""
+    if isinstance(error, NoSuchTableError):
+        return f"table {error.args[0]} is missing"
     original = getattr(error, "orig", None)
     words = str(original) if original is not None else type(error).__name__
     return words.replace("\n", " ")[:300]

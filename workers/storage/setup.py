@@ -60,7 +60,9 @@ def _create_password_trigger(connection: Connection) -> list[str]:
     opensips-cli and the control panel update only `ha1` (MD5), so the old password would still be
     accepted through the other hashes. The trigger makes the database clear them.
     """
-    if schema.subscriber.name in KamailioTables(connection).names:
+    kamailio = KamailioTables(connection)
+    # In Kamailio's database, the table is never created if it is missing.
+    if kamailio.owns_database or schema.subscriber.name in kamailio.names:
         return []
     kind = dialect_family(connection.dialect)
     if connection.exec_driver_sql(_TRIGGER_EXISTS_SQL[kind].format(name=TRIGGER_NAME)).first():
