@@ -7,6 +7,8 @@ import re
 from functools import cache
 from typing import Final, NamedTuple
 
+from workers.convert import value_runtime
+from workers.convert.mappings import split_words
 from workers.convert.value_runtime import number_of
 
 # Value types. BOOL is any expression that is only tested for truth.
@@ -60,12 +62,25 @@ _EQUALITY_TEST_PATTERN: Final = re.compile(
     rf"(.+)(?<! not) (?:==|in) ({_LITERAL_REGEX}|\({_LITERAL_REGEX}(?:, {_LITERAL_REGEX})+\))"
 )
 _METHOD_TEST_PATTERN: Final = re.compile(r"request\.method (?:==|in) ")
-_SIDE_EFFECT_PATTERN: Final = re.compile(
-    r"await |:=|missing\(|add_to_entry\(|delete_avp\("
-    r"|(?<![.\w])(?!(?:accounting_user|applied|x?avps?|credential|gateway_field|dialog_\w+|var"
-    r"|destination_uri|is_myself|is_nat_contact|is_first_hop|redirect_contacts)\()\w+\(request\b(?!\.)"
-    r"|\.(?:rate_limit|(?:join|leave)_profile|create_dialog|pop|increment|setdefault|remove|ban"
-    r"|save|fix_route|keep_codecs|remove_codecs|remove_routes)\("
+STRING_REGEX: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*\'"""
+_EFFECT_OR_CALL_PATTERN: Final = re.compile(rf"{STRING_REGEX}|(await |:=|\.?\w+(?=\())")
+# Functions and methods that only compute a value. Code that calls any other is never dropped.
+_PURE_CALLS: Final = frozenset(
+    [
+        *(
+            each
+            for each in value_runtime.__all__
+            if not re.match("set_|push_|add_|delete_|create_", each)
+        ),
+        *split_words(
+            "any bool dict filter format getattr int isinstance len map range str destination_uri"
+            " find_contacts is_first_hop is_myself is_nat_contact nat_test .get .get_all .table"
+            " .is_local .is_local_domain .find_gateway .check_source_address .profile_size .lower"
+            " .upper .startswith .endswith .strip .lstrip .rstrip .split .join .partition .find"
+            " .rpartition .rfind .replace .search .match .fullmatch .findall .sub .hex .time"
+            " .localtime .strftime .validate_dialog"
+        ),
+    ]
 )
 _COMPARISON_PATTERN: Final = re.compile(r" not in | in | is not None$| is None$|==|!=| [<>]=? ")
 
@@ -202,7 +217,7 @@ def simplify_return_code(
 
 def is_side_effect_free(value: PythonExpression) -> bool:
     """Return True if evaluating the expression has no side effects."""
-    return not _SIDE_EFFECT_PATTERN.search(value.text)
+    return _PURE_CALLS.issuperset(filter(None, _EFFECT_OR_CALL_PATTERN.findall(value.text)))
 
 
 def quote_python_string(text: str) -> str:
@@ -253,6 +268,8 @@ def without_none(value: PythonExpression) -> PythonExpression:
     plain = value.text.removesuffix(" or None")
     if plain == value.text or value.kind not in (OPTIONAL, OPTIONAL_INT):
         return value
+    if plain.startswith(("name_addr(", "param_value(", "uri_p")):  # None for malformed text
+        return PythonExpression(f'{plain} or ""', STR, OR_PRECEDENCE)
     level = ATOM_PRECEDENCE if len(split_outside_brackets(plain, (" ",))) == 1 else OR_PRECEDENCE
     return PythonExpression(plain, STR if value.kind == OPTIONAL else INT, level)
 
@@ -270,7 +287,9 @@ def with_default(value: PythonExpression, default: PythonExpression) -> PythonEx
         return (
             plain
             if is_empty
-            else PythonExpression(f"{plain.text} or {default.text}", kind, OR_PRECEDENCE)
+            else PythonExpression(
+                f"{value.text.removesuffix('None')}{default.text}", kind, OR_PRECEDENCE
+            )
         )
     last = split_outside_brackets(value.text, (".",))[-1]
     has_one_argument = len(split_outside_brackets(last[5:-1], (",",))) == 1

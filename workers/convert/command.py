@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import re
+import subprocess
 from pathlib import Path
 from typing import Final
 
@@ -24,7 +26,7 @@ def run(script: Path, folder: Path, names: list[str], program: str | None = None
         from workers.convert.comparison import compare_servers
 
         return 0 if compare_servers(script, defined, program) else 1
-    result = convert_script(script, defined)
+    result = convert_script(script, defined, read_interface_addresses())
     if not result.has_routes:
         raise SipherdError(_explain_missing_routes(script))
     _write_converted_files(result, folder)
@@ -36,6 +38,19 @@ def run(script: Path, folder: Path, names: list[str], program: str | None = None
         print(f"{folder / 'convert.txt'} lists the lines that need your decision first.")
     print(f"Then: sipherd check -c {folder / 'sipherd.toml'}")
     return 0
+
+
+def read_interface_addresses() -> dict[str, list[str]]:
+    """Return this machine's IP addresses by interface, except link-local ones; {} without `ip`."""
+    try:
+        output = subprocess.check_output(["ip", "-json", "address", "show", "up"], timeout=10)
+        return {
+            link["ifname"]: [each["local"] for each in link["addr_info"] if each["scope"] != "link"]
+            for link in json.loads(output)
+            if "ifname" in link
+        }
+    except (OSError, ValueError, subprocess.SubprocessError):
+        return {}
 
 
 def _explain_missing_routes(script: Path) -> str:

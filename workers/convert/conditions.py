@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 from dataclasses import replace
+from functools import reduce
+from operator import or_
 from typing import Final
 
 from workers.convert.code import (
@@ -13,11 +15,17 @@ from workers.convert.code import (
     TRUE,
     PythonExpression,
     is_side_effect_free,
+    logical_and,
     negate_expression,
     simplify_return_code,
 )
 from workers.convert.expressions import SEPARATE_CONDITION_HINT
-from workers.convert.flow_state import FACT_AUTH_REJECTED, FACT_UNHANDLED, UNREACHABLE
+from workers.convert.flow_state import (
+    FACT_AUTH_REJECTED,
+    FACT_RELAY_AWAITED,
+    FACT_UNHANDLED,
+    UNREACHABLE,
+)
 from workers.convert.grammar import (
     BinaryOperation,
     Call,
@@ -29,10 +37,9 @@ from workers.convert.grammar import (
     WhileStatement,
     format_expression,
     has_call,
-    walk_expression,
 )
 from workers.convert.identity import AUTHENTICATED
-from workers.convert.idioms import find_unconverted_actions, is_authentication, names_ack_or_cancel
+from workers.convert.idioms import conversion_modes, find_unconverted_actions, names_ack_or_cancel
 from workers.convert.layout import (
     IfNode,
     JumpNode,
@@ -41,7 +48,8 @@ from workers.convert.layout import (
     has_only_log_statements,
     simplify_nodes,
 )
-from workers.convert.mappings import SEVERITY_ROUTING
+from workers.convert.mappings import SEVERITY_ROUTING, split_words
+from workers.convert.matching import build_method_test
 from workers.convert.report import NOTHING_TO_DO
 from workers.convert.scope import REQUEST_CONTEXT, TranslationScope
 from workers.convert.variables import ParsedVariable
@@ -51,6 +59,14 @@ FAILURE_RETURN_CODE: Final = PythonExpression("-1", INT)
 # values of `scope.rc` that only apply if the call has failed; it returns 1 on success
 FAILURE_CODES: Final = (FAILURE_RETURN_CODE, LOOKUP_FAILURE_CODE)
 RETURN_CODE_READ_PATTERN: Final = re.compile(r"\$\(?(?:rc|retcode)\b\)?|\$\?|\bretcode\b")
+# Tests that are only constant where they are constant in the original too, or that have own notes.
+_EXACT_TEST_MODES: Final = frozenset(
+    split_words(
+        "is_method has_totag route_type route_exists check_transaction flood_check flag is_local"
+        " loose_route bool has_body nat_test find_gateway check_address response_test uac_auth"
+    )
+)
+_FLAG_ASSIGNMENT: Final = re.compile(r'(?:request\.values\[")?(\w+)(?:"\])? = True')
 _UNSUPPORTED_CALL: Final = re.compile(r"missing\(['\"]\S+ !?\w+\(")
 
 
@@ -88,20 +104,21 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
         SEPARATE_CONDITION_HINT in each.explanation
         for *_, each in scope.report.verdict_ranges[marks:]
     )
-    if (needs_lines or any(map(is_authentication, walk_expression(test)))) and (
-        nested := _split_condition(statement)
-    ):
+    modes = conversion_modes(test)
+    if (needs_lines or "authorize" in modes) and (nested := _split_condition(statement)):
         del scope.nodes[nodes:], scope.report.verdict_ranges[marks:]
         scope.path, scope.rc, scope.function.assigned_variables = before, rc, assigned
         translate_if(scope, nested)
         return
     _report_ack_and_cancel(scope, statement)
-    notes, read = slice(marks, len(scope.report.verdict_ranges)), _variables_read(scope) - read
+    notes, read_by_test = slice(marks, len(scope.report.verdict_ranges)), _variables_read(scope)
     scope.enclosing_tests.append(test)
     then, other = _translate_branches(scope, statement, code)
     scope.enclosing_tests.pop()
+    if code in (TRUE, FALSE) and (modes - _EXACT_TEST_MODES or _reads_return_code(test)):
+        _report_lost_branch(scope, statement, code == TRUE)
     may_act = bool(_UNSUPPORTED_CALL.search(code.text)) or not is_side_effect_free(
-        PythonExpression(code.text.replace("missing(", "("))
+        PythonExpression(code.text.replace("missing(", "str("))
     )
     scope.skip_reasons = scope.skip_reasons or ["no converted statement depends on this condition"]
     if code in (TRUE, FALSE) or (then and then == other and is_side_effect_free(code)):
@@ -109,17 +126,37 @@ def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
     elif "missing(" in code.text and not may_act and has_only_log_statements([*then, *other]):
         return  # an unsupported value that only guards logging must not fail the request
     elif then or other:
-        scope.nodes.append(IfNode(code, then, other))
+        after, scope.path = scope.path, before
+        scope.nodes.append(
+            IfNode(code if other else _skip_unused_nat_test(scope, code, then), then, other)
+        )
+        scope.path = after
     elif may_act:
         scope.emit_side_effects(code)
     else:
         del scope.report.verdict_ranges[notes]
-        for name in read:
-            scope.function.variable_usage[name].reading_routes.clear()
+        for name in read_by_test:
+            usage = scope.function.variable_usage[name]
+            usage.reading_kinds = read.get(name, 0)
+            if name not in read:
+                usage.reading_routes.clear()
 
 
-def _variables_read(scope: TranslationScope) -> set[str]:
-    return {name for name, usage in scope.function.variable_usage.items() if usage.reading_routes}
+def _variables_read(scope: TranslationScope) -> dict[str, int]:
+    """Return the variables that the current route has read so far, with their `reading_kinds`."""
+    usages = scope.function.variable_usage.items()
+    return {name: usage.reading_kinds for name, usage in usages if usage.reading_routes}
+
+
+def _skip_unused_nat_test(
+    scope: TranslationScope, code: PythonExpression, body: Nodes
+) -> PythonExpression:
+    """Limit a NAT test that only sets flags to the methods for which those flags are read."""
+    flags = [_FLAG_ASSIGNMENT.fullmatch(getattr(each, "text", "")) for each in body]
+    if "nat_test(" not in code.text or not all(flags) or not is_side_effect_free(code):
+        return code
+    kinds = reduce(or_, (scope.kinds_that_read(each[1]) for each in flags if each))
+    return logical_and(build_method_test(scope, scope.path.restricted_to(kinds).methods), code)
 
 
 def _split_condition(statement: IfStatement) -> IfStatement | None:
@@ -142,9 +179,25 @@ def _report_ack_and_cancel(scope: TranslationScope, statement: IfStatement) -> N
     """Report what a script does specially for ACK or CANCEL, which never reach a policy."""
     if scope.function.context == REQUEST_CONTEXT and names_ack_or_cancel(statement.test):
         scope.skip("sipherd handles ACK and CANCEL before the policy runs")
-        for _, action in find_unconverted_actions(statement.then, scope.blocks):
+        if action := next(find_unconverted_actions(statement.then, scope.blocks, True), ""):
             scope.add_report_note(f"{action} does not run for ACK or CANCEL", SEVERITY_ROUTING)
-            break
+
+
+def _reads_return_code(test: Expression) -> bool:
+    return bool(RETURN_CODE_READ_PATTERN.search(format_expression(test)))
+
+
+def _report_lost_branch(scope: TranslationScope, statement: IfStatement, result: bool) -> None:
+    """Report what the script does when a function has a result that it never has in sipherd.
+
+    An example is the failover in `if (!t_relay()) { ... }`, or in `if (t_relay()) exit; ...`.
+    """
+    lost = statement.else_body if result else statement.then
+    if not scope.path and not (lost and isinstance(lost[-1], JumpStatement)):
+        lost = [*lost, *scope.following_statements]
+    if action := next(find_unconverted_actions(lost, scope.blocks), ""):
+        why = f"this condition is always {str(result).lower()} in sipherd"
+        scope.add_report_note(f"{action} never runs: {why}", SEVERITY_ROUTING)
 
 
 def _translate_branches(
@@ -170,6 +223,8 @@ def _translate_branches(
                 )
             made.append([])
             continue
+        if scope.rc in FAILURE_CODES and "relay" in conversion_modes(statement.test):
+            scope.add_facts(removed=[FACT_RELAY_AWAITED])  # nothing was relayed
         is_rejected = condition.text == negate_expression(AUTHENTICATED).text
         if is_rejected:
             scope.add_facts(FACT_AUTH_REJECTED, removed=[FACT_UNHANDLED])

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import gc
+import re
 import sys
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from proxy.errors import SipherdError
-from workers.convert.grammar import Call, ParsedScript, Statement
-from workers.convert.idioms import find_unconverted_actions
-from workers.convert.mappings import SEVERITIES, SEVERITY_MINOR, SEVERITY_ROUTING
+from workers.convert.grammar import ParsedScript
+from workers.convert.idioms import severity_of_unconverted_route
+from workers.convert.mappings import SEVERITIES
 from workers.convert.passes import translate_routes
 from workers.convert.policy import PolicyBuilder
 from workers.convert.preprocessor import Preprocessor, unmet_ifdef_conditions
@@ -50,6 +52,7 @@ class ConversionResult(NamedTuple):
 def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> None:
     """Report the lines that could not be parsed, and the route blocks that were not translated."""
     translated = {first for first, _, _ in (*report.verdict_ranges, *report.overrides)}
+    routes = {(each.route_type, each.name): each for each in parsed.blocks}
     for first, last in parsed.unparsed_lines:
         report.record_verdict(first, last, VERDICT_NEEDS_DECISION, "unrecognised syntax")
     for block in parsed.blocks:
@@ -59,20 +62,11 @@ def _report_unconverted_lines(parsed: ParsedScript, report: ReportCollector) -> 
         if block.name and block.route_type in CALLED_ROUTE_TYPES:
             report.record_verdict(*lines, NOTHING_TO_DO, f"no converted route uses {title}")
         elif block.body or block.syntax_error:
-            is_minor = all(map(_is_log_statement, block.body)) or (
-                block.name == "xhttp:request" and not any(find_unconverted_actions(block.body))
-            )
-            severity = SEVERITY_MINOR if is_minor and not block.syntax_error else SEVERITY_ROUTING
-            report.record_verdict(
-                *lines, VERDICT_NEEDS_DECISION, f"{title} is not converted", severity
-            )
+            severity = severity_of_unconverted_route(block, routes)
+            text = f"{title} is not converted"
+            report.record_verdict(*lines, VERDICT_NEEDS_DECISION, text, severity)
         else:
             report.record_verdict(*lines, NOTHING_TO_DO, "the route is empty")
-
-
-def _is_log_statement(statement: Statement) -> bool:
-    call = getattr(statement, "value", None)
-    return isinstance(call, Call) and call.name in ("xlog", "xdbg", "xinfo", "log")
 
 
 def _list_gaps(settings: SettingsBuilder, policy: str) -> list[str]:
@@ -82,17 +76,27 @@ def _list_gaps(settings: SettingsBuilder, policy: str) -> list[str]:
         gaps.append(f"Uncomment {kinds} in [listen] once [tls] has a certificate.")
     if "anchor_media(" in policy and not settings.get_setting("media", "rtpengine"):
         gaps.append(NOTE_NO_MEDIA_RELAY)
+    names_database = any(re.search("db_.*url|sqlcon", name) for name in settings.values)
+    if _DATABASE_USE_PATTERN.search(policy) and not names_database:
+        gaps.append(NOTE_NO_DATABASE)
+    if settings.get_setting("dialog", "cdr_file") and not _TRACKING_PATTERN.search(policy):
+        gaps.append(NOTE_NO_TRACKED_CALLS)
     return gaps
 
 
-def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
-    """Convert a script with its includes. Raise SipherdError if it is nested too deeply."""
+def convert_script(
+    script: Path, defined: dict[str, str], interfaces: Mapping[str, list[str]] | None = None
+) -> ConversionResult:
+    """Convert a script with its includes. Raise SipherdError if it is nested too deeply.
+
+    `interfaces` has this machine's IP addresses, for listeners such as `eth0` or `0.0.0.0`.
+    """
     limit = sys.getrecursionlimit()
     sys.setrecursionlimit(RECURSION_LIMIT)
     was_collecting = gc.isenabled()
     gc.disable()  # the translation creates many objects and hardly any garbage cycles
     try:
-        return _convert(script, defined)
+        return _convert(script, defined, interfaces or {})
     except RecursionError:
         raise SipherdError(f"{script}: blocks or expressions are nested too deeply") from None
     finally:
@@ -101,13 +105,15 @@ def convert_script(script: Path, defined: dict[str, str]) -> ConversionResult:
             gc.enable()
 
 
-def _convert(script: Path, defined: dict[str, str]) -> ConversionResult:
+def _convert(
+    script: Path, defined: dict[str, str], interfaces: Mapping[str, list[str]]
+) -> ConversionResult:
     preprocessor = Preprocessor(script, defined)
     source = TokenizedSource(preprocessor.lines, preprocessor.defined)
     parsed = ParsedScript(source, preprocessor.is_kamailio)
     report = ReportCollector(preprocessor.lines)
     settings = SettingsBuilder(
-        report, preprocessor.defined, script.parent, preprocessor.is_kamailio
+        report, preprocessor.defined, script.parent, preprocessor.is_kamailio, interfaces
     )
     routes = (preprocessor.lines[each.first_line : each.last_line + 1] for each in parsed.blocks)
     routes_text = "\n".join(line.text.partition("#")[0] for lines in routes for line in lines)
@@ -175,6 +181,17 @@ NOTE_NO_MEDIA_RELAY: Final = (
     "Set [media] rtpengine in sipherd.toml: without it, media flows directly between endpoints."
 )
 
+NOTE_NO_DATABASE: Final = (
+    "Set [storage] urls in sipherd.toml: the script relies on the old server's default database."
+)
+NOTE_NO_TRACKED_CALLS: Final = (
+    "Call request.record_route() in routing.py: only the calls that sipherd tracks get a CDR."
+)
+_DATABASE_USE_PATTERN: Final = re.compile(
+    r"\.(?:authorize\((?![^)]*password=)|(?:alias_lookup|check_source_address|check_trusted|routes"
+    r"|sql_query|translate)\(|source_group)"
+)
+_TRACKING_PATTERN: Final = re.compile(r"\.(?:record_route|create_dialog|hide_topology|b2bua)\(")
 # Route types that run only if another route names them.
 CALLED_ROUTE_TYPES: Final = ("route", "failure_route", "branch_route", "onreply_route")
 

@@ -32,8 +32,10 @@ from workers.convert.code import (
     as_str,
     constant_value,
     negate_expression,
+    quote_python_string,
 )
 from workers.convert.flow_state import (
+    FACT_ACK_FOLLOWS,
     FACT_DYNAMIC_ROUTING,
     FACT_GATEWAY_IN_URI,
     FACT_GATEWAY_SELECTED,
@@ -43,9 +45,11 @@ from workers.convert.flow_state import (
     FACT_TARGET_CHANGED,
 )
 from workers.convert.grammar import Call, format_expression
+from workers.convert.layout import IfNode
 from workers.convert.mappings import SEVERITY_ROUTING
-from workers.convert.scope import IS_KAMAILIO_KEY, REPLY_CONTEXT, TranslationScope
+from workers.convert.scope import IS_KAMAILIO_KEY, REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
 from workers.convert.transformations import build_substitution
+from workers.convert.value_runtime import number_of
 from workers.convert.variable_reads import APPLY_CHANGES_CALLS_KEY
 from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
 
@@ -53,6 +57,7 @@ GATEWAY_FACTS: Final = (FACT_GATEWAY_SELECTED, FACT_GATEWAY_IN_URI, FACT_DYNAMIC
 _DESTINATION_IS_GATEWAY: Final = PythonExpression(
     'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL
 )
+NOTE_ACK_DESTINATION: Final = "an ACK does not get this destination: it follows its dialog's Route"
 SET_DESTINATION: Final = 'request.values["destination"] = {}'
 _CLEAR_DESTINATION_CODE: Final = SET_DESTINATION.format("None")
 _RURI_USER_CODE: Final = "request.uri.user"
@@ -85,6 +90,12 @@ def _note_dynamic_routing(scope: TranslationScope) -> None:
         scope.add_report_note(text, SEVERITY_ROUTING)
 
 
+def report_ack_destination(scope: TranslationScope) -> None:
+    """Report a change of the destination that the original also applies to the ACK for a 2xx."""
+    if scope.function.context == REQUEST_CONTEXT and scope.path.kinds_with_fact(FACT_ACK_FOLLOWS):
+        scope.add_report_note(NOTE_ACK_DESTINATION, SEVERITY_ROUTING)
+
+
 def _emit_uri_change(scope: TranslationScope, text: str, new_host: bool) -> PythonExpression:
     """Emit a change of the Request-URI; `new_host` is True if it changes the host or the port."""
     if scope.function.context == REPLY_CONTEXT:
@@ -93,7 +104,9 @@ def _emit_uri_change(scope: TranslationScope, text: str, new_host: bool) -> Pyth
     scope.add_facts(FACT_TARGET_CHANGED)
     if not new_host:
         _note_dynamic_routing(scope)
-    elif scope.path.kinds_with_fact(FACT_GATEWAY_IN_URI):  # the new URI replaces that gateway
+        return TRUE
+    report_ack_destination(scope)
+    if scope.path.kinds_with_fact(FACT_GATEWAY_IN_URI):  # the new URI replaces that gateway
         scope.emit_guarded(_DESTINATION_IS_GATEWAY, _CLEAR_DESTINATION_CODE)
         scope.add_facts(removed=GATEWAY_FACTS[1:])
     return TRUE
@@ -190,6 +203,22 @@ def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpressi
     return PythonExpression("await request.alias_lookup()", BOOL)
 
 
+def _convert_speed_dial(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `sd_lookup("speed_dial")`, which looks up the caller's short numbers."""
+    keys = [("username", "$fU"), ("sd_username", "$rU"), ("domain", "$fd"), ("sd_domain", "$rd")]
+    del keys[2 + number_of(scope.modparam("speeddial.use_domain")) :]
+    tests = " AND ".join(f"{name} = :{name}" for name, _ in keys)
+    values = ", ".join(f"{name}={translate_variable(scope, each).text}" for name, each in keys)
+    statement = quote_python_string(
+        f"SELECT new_uri FROM {argument_text(scope, call)} WHERE {tests}"
+    )
+    scope.emit_line(f"found = cell(await request.sql_query({statement}, {values}), 0, 0)")
+    uri = 'found if re.match("sips?:", found, re.I) else "sip:" + found'
+    _emit_uri_change(scope, f"request.uri = {uri}", True)
+    scope.nodes.append(IfNode(PythonExpression("found"), [scope.nodes.pop()], []))
+    return PythonExpression("found", BOOL)
+
+
 def _convert_dialplan(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `dp_translate(1, "$rU/$rU", $avp(attrs))`, or the same with separate arguments."""
     plan = as_int(translate_argument(scope, call.arguments[0])).text
@@ -276,6 +305,7 @@ def emit_next_hop(
     else:
         value = "None" if is_null else code.text if code.kind == OPTIONAL else as_str(code).text
         scope.emit_line(template.format(value))
+        report_ack_destination(scope)
         if scope.path.kinds_with_fact(FACT_DYNAMIC_ROUTING):
             scope.add_report_note(
                 "the next hop replaces the gateway and its Request-URI", SEVERITY_ROUTING
@@ -341,6 +371,7 @@ HANDLERS: Final[dict[str, Handler]] = {
     "set_uri": _convert_set_uri,
     "substitute_uri": _convert_substitute_uri,
     "alias_lookup": _convert_alias_lookup,
+    "speed_dial": _convert_speed_dial,
     "dialplan": _convert_dialplan,
     "lookup": _convert_lookup,
     "registered": _convert_registered,

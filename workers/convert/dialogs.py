@@ -33,16 +33,19 @@ from workers.convert.code import (
 )
 from workers.convert.flow_state import FACT_MULTIPLE_BRANCHES, FACT_NEXT_HOP_SET
 from workers.convert.grammar import BinaryOperation, Call, Literal, Variable, format_expression
+from workers.convert.layout import IfNode, LineNode, Nodes
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, SEVERITY_ROUTING
 from workers.convert.matching import build_method_test
 from workers.convert.messages import build_initial_request_test
 from workers.convert.report import VERDICT_CONVERTED
 from workers.convert.scope import (
     BRANCH_CONTEXT,
+    CDR_FIELD_PREFIX,
     CHECKS_PRELOADED_ROUTE,
     DIALOG_FLAG,
     REPLY_CONTEXT,
     REQUEST_CONTEXT,
+    StatementNeededError,
     TranslationScope,
 )
 from workers.convert.variables import ParsedVariable, python_flag_name, translate_variable
@@ -270,7 +273,23 @@ def _assign_cdr_field(
     scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     """Translate `$acc_extra(name) = value` into a dialog variable, which the CDR can include."""
-    emit_variable_assignment(scope, f"$dlg_var({variable.argument})", as_str(code))
+    name = scope.constants.get(f"acc_extra {variable.argument}", variable.argument)
+    emit_variable_assignment(scope, f"$dlg_var({name})", as_str(code))
+
+
+def emit_cdr_fields(scope: TranslationScope) -> None:
+    """Emit the code that stores acc's extra fields with a call that is about to be relayed."""
+    if not scope.path.has_initial_invite:
+        return
+    lines: Nodes = []
+    for key, variable in [*scope.constants.items()]:
+        if key.startswith(CDR_FIELD_PREFIX):
+            name, value = key.removeprefix(CDR_FIELD_PREFIX), translate_variable(scope, variable)
+            lines.append(LineNode(f'set_dialog_variable(request, "{name}", {value.text})'))
+    is_call = logical_and(build_method_test(scope, {"INVITE"}), build_initial_request_test(scope))
+    if lines and scope.short_circuit_depth:
+        raise StatementNeededError
+    scope.nodes += [IfNode(is_call, lines, [])] if lines and is_call != TRUE else lines
 
 
 HANDLERS: Final[dict[str, Handler]] = {

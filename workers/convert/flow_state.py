@@ -43,6 +43,8 @@ FACT_GATEWAY_IN_URI: Final = "the original has put the selected gateway into the
 FACT_DYNAMIC_ROUTING: Final = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
 FACT_SEND_SOCKET_SET: Final = "the send socket is set"
 FACT_CONTACT_FIXED: Final = "the original has put the source address into the Contact"
+FACT_ACK_FOLLOWS: Final = "the original routes the ACK for a 2xx along this path too"
+
 Facts = frozenset[str]
 
 
@@ -146,7 +148,12 @@ class FlowState:
 
 
 UNREACHABLE: Final = FlowState()
-INITIAL_STATE: Final = FlowState([(frozenset({FACT_UNHANDLED}), sum(_METHOD_MASKS.values()))])
+INITIAL_STATE: Final = FlowState(
+    [
+        (frozenset({FACT_UNHANDLED}), IN_DIALOG_MASK >> 1),
+        (frozenset({FACT_UNHANDLED, FACT_ACK_FOLLOWS}), IN_DIALOG_MASK),
+    ]
+)
 
 
 def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -> set[str] | None:
@@ -175,6 +182,7 @@ def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -
     return {each for each in (*known, *unknown) if re.search(text, each)}
 
 
+_DIALOG_ROUTE_TESTS: Final = ("loose_route", "loose_route_mode", "topology_hiding_match")
 _METHOD_NAME_PATTERN: Final = re.compile(r" *[A-Z]+ *")
 
 
@@ -194,11 +202,15 @@ def narrow_state_by_condition(
     if asked is not None:
         mask = sum(_METHOD_MASKS.get(each, 0) for each in asked)
         is_uncommon = bool(asked - {*METHODS, "ACK", "CANCEL"})
+        if ("ACK" in asked) != test_result:
+            path = path.with_facts(removed=[FACT_ACK_FOLLOWS])
         return path.restricted_to(
             mask | _METHOD_MASKS["other"] * is_uncommon if test_result else ~mask
         )
     if isinstance(test, Call) and test.name == "has_totag":
         return path.restricted_to(IN_DIALOG_MASK if test_result else ~IN_DIALOG_MASK)
+    if isinstance(test, Call) and test.name in _DIALOG_ROUTE_TESTS and not test_result:
+        return path.with_facts(removed=[FACT_ACK_FOLLOWS])  # an ACK has its dialog's Route
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return narrow_state_by_condition(path, test.operand, not test_result, defined)
     if isinstance(test, BinaryOperation) and test.operator == "!=":

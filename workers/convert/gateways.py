@@ -24,6 +24,7 @@ from workers.convert.code import (
     concatenate,
     str_literal,
 )
+from workers.convert.destinations import report_ack_destination
 from workers.convert.flow_state import (
     FACT_DYNAMIC_ROUTING,
     FACT_GATEWAY_IN_URI,
@@ -64,6 +65,7 @@ def _build_gateway_selection(
 ) -> PythonExpression:
     if scope.function.context not in (REQUEST_CONTEXT, FAILURE_CONTEXT):
         return reject_call(scope, call, "gateways are selected before the relay")
+    report_ack_destination(scope)
     scope.add_facts(FACT_NEXT_HOP_SET, FACT_TARGET_CHANGED, FACT_GATEWAY_SELECTED, *facts)
     return PythonExpression(f"select_gateways(request, {arguments_code})", BOOL)
 

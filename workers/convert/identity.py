@@ -165,8 +165,9 @@ def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpressio
     statement, actions = scope.statement, []
     if isinstance(statement, IfStatement):
         is_negated = "!pike_check_req" in format_expression(statement.test)
-        actions = [*find_unconverted_actions(statement.then if is_negated else statement.else_body)]
-    bans = {action: _ban_seconds(scope, action) for _, action in actions}
+        flooding = statement.then if is_negated else statement.else_body
+        actions = [*find_unconverted_actions(flooding, scope.blocks)]
+    bans = {action: _ban_seconds(scope, action) for action in actions}
     for action, seconds in bans.items():
         if seconds:
             scope.constants["[flood] remove_latency"] = str(seconds)

@@ -15,13 +15,20 @@ from workers.convert.grammar import (
     BinaryOperation,
     Call,
     Expression,
+    ExpressionStatement,
     IfStatement,
     RouteBlock,
     Statement,
     format_expression,
     walk_expression,
 )
-from workers.convert.mappings import FUNCTION_MAP, split_words
+from workers.convert.mappings import (
+    FUNCTION_MAP,
+    SEVERITY_MINOR,
+    SEVERITY_ROUTING,
+    SEVERITY_SECURITY,
+    split_words,
+)
 from workers.convert.scope import LOG_FUNCTIONS
 
 # The modes of the functions that only test something, or whose work the core does for the messages
@@ -31,17 +38,25 @@ _NO_ACTION_MODES: Final = frozenset(
         "done bool is_method has_totag loose_route is_direction route_type is_first_hop"
         " check_transaction is_local is_next_hop_set nat_test has_body max_forwards flag t_is_set"
         " arm relay reply reply_error challenge record_route route_parameter anchor_media"
-        " accounting fix_contact find_gateway check_address registered"
+        " accounting fix_contact find_gateway check_address registered response_test"
     )
 )
 _ACK_OR_CANCEL: Final = {"ACK", "CANCEL"}
-_NO_ACTION_VARIABLE_PATTERN: Final = re.compile(r"\$\(?(?:(?:var|x?avp)\(|du\b|fs\b)")
+_PRIVATE_VARIABLE_PATTERN: Final = re.compile(r"\$\(?(?:var|x?avp)\(")
+# Routes whose usual work sipherd does in its own way, with the further actions that this covers.
+_REPLACED_ACTIONS: Final = {
+    "xhttp:request": r"jsonrpc_dispatch|xhttp_reply",  # see [control] http
+    "local_route": r"acc_(?:db|log)_request|script_trace",  # a call that times out has a CDR
+    "error_route": r"script_trace",  # a malformed request gets 400
+}
+_UPGRADE_TEST: Final = re.compile(r"(?i)\$(?:Rp|rm|null|hdr\((?:Upgrade|Connection|Host)\))")
+Routes = Mapping[tuple[str, str], RouteBlock]
 
 
-def is_authentication(value: Expression) -> bool:
-    """Return True for a call such as `auth_check()`."""
-    row = FUNCTION_MAP.get(value.name) if isinstance(value, Call) else None
-    return row is not None and row.conversion_mode == "authorize"
+def conversion_modes(value: Expression) -> set[str]:
+    """Return the modes in mappings.py of the functions that an expression calls."""
+    calls = (each.name for each in walk_expression(value) if isinstance(each, Call))
+    return {FUNCTION_MAP[name].conversion_mode for name in calls if name in FUNCTION_MAP}
 
 
 def _tested_methods(test: Expression) -> set[str] | None:
@@ -57,58 +72,83 @@ def names_ack_or_cancel(test: Expression) -> bool:
     return bool((_tested_methods(test) or set()) & _ACK_OR_CANCEL)
 
 
-def find_unconverted_actions(
-    statements: list[Statement], routes: Mapping[tuple[str, str], RouteBlock] | None = None
-) -> Iterator[tuple[int, str]]:
-    """Yield (line, text) for each action that is lost if these statements do not run.
+def called_functions(statement: Statement) -> list[Call]:
+    """Return the calls in a statement's own condition or value, without those in its blocks."""
+    value = getattr(statement, "test", None) or getattr(statement, "value", None)
+    return [each for each in walk_expression(value) if isinstance(each, Call)] if value else []
 
-    With `routes`, the statements run for ACK or CANCEL, and the routes that they call are searched.
-    """
+
+def walk_statements(
+    statements: list[Statement], routes: Routes, for_ack_or_cancel: bool = False
+) -> Iterator[Statement]:
+    """Yield the statements, those in their blocks, and those in the routes that they call."""
     waiting, seen = statements[::-1], set()
     while waiting:
         each = waiting.pop()
-        if routes and isinstance(each, IfStatement) and _tested_methods(each.test):
+        if for_ack_or_cancel and isinstance(each, IfStatement) and _tested_methods(each.test):
             waiting += (each.then if names_ack_or_cancel(each.test) else each.else_body)[::-1]
             continue
-        for name in ("other", "then", "body"):
-            waiting += getattr(each, name, [])[::-1]
-        waiting += [inner for _, body in getattr(each, "cases", ()) for inner in body][::-1]
-        if isinstance(each, AssignStatement) and not _NO_ACTION_VARIABLE_PATTERN.match(
-            format_expression(each.target)
-        ):
-            yield (
-                each.first_line,
-                f"{format_expression(each.target)} = {format_expression(each.value)}",
-            )
-        value = getattr(each, "test", None) or getattr(each, "value", None)
-        for call in (
-            (part for part in walk_expression(value) if isinstance(part, Call)) if value else ()
-        ):
-            name = format_expression(call.arguments[0]).strip("\"'") if call.arguments else ""
-            if call.name == "route" and routes and ("route", name) in routes:
-                waiting += [] if name in seen else routes["route", name].body[::-1]
-                seen.add(name)
-            elif not _is_call_safe_to_omit(call, name):
-                yield each.first_line, format_expression(call)
+        yield each
+        blocks = [getattr(each, name, []) for name in ("then", "else_body", "body")]
+        blocks += [body for _, body in getattr(each, "cases", ())]
+        for call in called_functions(each):
+            if (key := (call.name, _first_argument(call))) in routes and key not in seen:
+                seen.add(key)
+                blocks.append(routes[key].body)
+        waiting += [inner for block in blocks for inner in block][::-1]
 
 
-def is_called_conditionally(name: str, routes: Mapping[tuple[str, str], RouteBlock]) -> bool:
+def find_unconverted_actions(
+    statements: list[Statement], routes: Routes, for_ack_or_cancel: bool = False
+) -> Iterator[str]:
+    """Yield the text of each action that is lost if these statements do not run."""
+    for each in walk_statements(statements, routes, for_ack_or_cancel):
+        if isinstance(each, AssignStatement):
+            target = format_expression(each.target)
+            if not _PRIVATE_VARIABLE_PATTERN.match(target):
+                yield f"{target} = {format_expression(each.value)}"
+        for call in called_functions(each):
+            if (call.name, _first_argument(call)) not in routes and not _is_safe_to_omit(call):
+                yield format_expression(call)
+
+
+def severity_of_unconverted_route(block: RouteBlock, routes: Routes) -> str:
+    """Return what is at stake if a route block, such as an event route, never runs."""
+    statements = [*walk_statements(block.body, routes)]
+    names = {call.name for each in statements for call in called_functions(each)}
+    tests = " ".join(format_expression(each.test) for each in statements if hasattr(each, "test"))
+    if "ws_handle_handshake" in names and re.search(r"[$@]|_ip\b", _UPGRADE_TEST.sub("", tests)):
+        return SEVERITY_SECURITY  # the script restricts who may connect
+    if replaced := _REPLACED_ACTIONS.get(block.name or block.route_type):
+        actions = find_unconverted_actions(block.body, routes)
+        is_minor = all(re.match(replaced, each) for each in actions)
+    else:
+        is_minor = names <= {*LOG_FUNCTIONS} and all(
+            isinstance(each, IfStatement | ExpressionStatement) for each in statements
+        )
+    return SEVERITY_MINOR if is_minor and not block.syntax_error else SEVERITY_ROUTING
+
+
+def _first_argument(call: Call) -> str:
+    return format_expression(call.arguments[0]).strip("\"'") if call.arguments else ""
+
+
+def is_called_conditionally(name: str, routes: Routes) -> bool:
     """Return True unless the main route reaches route[name] by calls that are in no `if`."""
     reached = [""]
     for caller in reached:  # the list grows by the routes that are called
         for statement in routes["route", caller].body if ("route", caller) in routes else ():
             call = getattr(statement, "value", None)
-            if isinstance(call, Call) and call.name == "route" and call.arguments:
-                called = format_expression(call.arguments[0]).strip("\"'")
-                reached += [] if called in reached else [called]
+            if isinstance(call, Call) and call.name == "route":
+                reached += {_first_argument(call)}.difference(reached)
     return name not in reached
 
 
-def _is_call_safe_to_omit(call: Call, first_argument: str) -> bool:
+def _is_safe_to_omit(call: Call) -> bool:
     row = FUNCTION_MAP.get(call.name)
     if row is None:
-        return call.name in (*LOG_FUNCTIONS, "is_present_hf", "is_avp_set", "pv_isset")
+        return call.name in (*LOG_FUNCTIONS, "is_present_hf", "is_avp_set", "pv_isset", "strempty")
     is_limited = row.conversion_mode == "done" and row.arguments[:1] not in ((), ("*",), ("...",))
-    if is_limited and first_argument:
-        return bool(re.fullmatch(row.arguments[0], first_argument))
+    if is_limited and _first_argument(call):
+        return bool(re.fullmatch(row.arguments[0], _first_argument(call)))
     return row.conversion_mode in _NO_ACTION_MODES

@@ -109,7 +109,7 @@ request.reply(headers=) | append_to_reply
 reply.change_status(486) | change_status
     change_reply_status (*, *)
 request.save() | save
-    save (*, (0x)?0*[01]|m|memory-only) $rc
+    save (*, (0x)?0*[0145]|[mf]+|((memory-only|force-registration),? ?)+) $rc
 request.lookup() | lookup
     lookup (*, m|method-filtering|.*[$:].*, *)
 request.lookup(uri) | registered
@@ -259,6 +259,8 @@ request.source_group | source_group safety
     get_source_group (*)
 await request.alias_lookup() | alias_lookup
     alias_db_lookup (*)
+await request.sql_query() | speed_dial
+    sd_lookup (\w+)
 use await request.alias_lookup(), which rewrites the Request-URI | missing calls
     alias_db_find
 [flood] drops the traffic of a flooding address before the policy runs | flood_check
@@ -346,7 +348,7 @@ request.table("name") only supports access by key | missing calls
     sht_iterator_next sht_iterator_start sht_iterator_end sht_match_name sht_has_name
     sht_match_str_value
 use request.sql_query() or request.sql_execute() | missing records
-    avp_db_store avp_db_delete avp_db_load db_get_user_group sd_lookup speed_dial_lookup
+    avp_db_store avp_db_delete avp_db_load db_get_user_group speed_dial_lookup
 a policy cannot run programs: call an HTTP service instead | missing calls
     exec exec_avp exec_msg exec_dset exec_cmd
 port the embedded script to the policy | missing calls

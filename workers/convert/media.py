@@ -33,6 +33,7 @@ from workers.convert.scope import (
 from workers.convert.tokens import parse_script_number
 from workers.convert.variables import split_format_string, translate_text, translate_variable
 
+_ANCHORING_CALLS_KEY: Final = "calls of anchor_media()"
 # The tests of `nat_test` in policy_runtime.py, by the bits of each module's own flags.
 _NAT_TEST_BITS: Final = {
     "kamailio": (1, 2, 4, 8, 16, 32, 64, 128),
@@ -117,6 +118,8 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
             "recording must start with the call: anchor_media(record=True)", SEVERITY_RECORDS
         )
     if is_end or not is_offer:
+        if scope.pass_number and not scope.is_variable_assigned(_ANCHORING_CALLS_KEY):
+            scope.add_report_note("call anchor_media() for the initial INVITE", SEVERITY_ROUTING)
         return scope.skip("sipherd controls the media relay once anchor_media() has started it")
     if scope.path.kinds_with_fact(FACT_RELAYED):
         scope.add_report_note(
@@ -126,6 +129,7 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
         scope.add_report_note(
             "parallel branches all get the media options of the last one", SEVERITY_ROUTING
         )
+    scope.get_variable_usage(_ANCHORING_CALLS_KEY).value_types.add(BOOL)
     text = ", ".join(given)
     if re.search(r"start_recording|set_rtp\w+_set|_use_set", scope.script_text):
         text = f"**media_options({', '.join(['request', *given])})"  # several calls give options

@@ -196,6 +196,7 @@ class TranslationPass(RouteTranslator):
             total = self.variable_usage.setdefault(name, VariableUsage())
             total.reading_routes |= usage.reading_routes
             total.writing_routes |= usage.writing_routes
+            total.reading_kinds |= usage.reading_kinds
             total.value_types |= usage.value_types
             total.persists_across_runs |= usage.persists_across_runs
         for route, kind in translation.function.return_kinds.items():

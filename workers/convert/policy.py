@@ -8,7 +8,7 @@ import textwrap
 from collections.abc import Iterable
 from typing import Final
 
-from workers.convert.code import BOOL, INT, PythonExpression
+from workers.convert.code import BOOL, INT, STRING_REGEX, PythonExpression
 from workers.convert.grammar import RouteBlock
 from workers.convert.layout import (
     MAX_LINE_LENGTH,
@@ -34,7 +34,7 @@ from workers.convert.scope import (
 )
 from workers.convert.translator import RouteTranslator
 
-_STRING_OR_COMMENT_REGEX: Final = r""""(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*'|#.*"""
+_STRING_OR_COMMENT_REGEX: Final = f"{STRING_REGEX}|#.*"
 _IDENTIFIER_PATTERN: Final = re.compile(
     rf"{_STRING_OR_COMMENT_REGEX}|(?<![.\w])([A-Za-z_]\w*)(?!\w|=[^=])"
 )
@@ -87,6 +87,7 @@ class PolicyBuilder:
                 bool(not is_kamailio and _OLD_SETTING.search(self.translator.script_text))
             ),
             "IS_DOMAIN_IN_AOR": str(self.translator.is_enabled("usrloc.use_domain")),
+            "HAS_FAILURE_ROUTES": str(any(key.startswith("failure_") for key in functions)),
             "RELAY_OPTIONS": json.dumps(default_relay_options(self.translator)),
         }
         head = [

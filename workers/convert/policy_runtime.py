@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     import sipherd
 
     # the policy defines these
-    IS_KAMAILIO = IS_OLD_OPENSIPS = IS_DOMAIN_IN_AOR = True
+    IS_KAMAILIO = IS_OLD_OPENSIPS = IS_DOMAIN_IN_AOR = HAS_FAILURE_ROUTES = True
     RELAY_OPTIONS: dict[str, Any] = {}
 
 
@@ -204,7 +204,7 @@ async def relay_with_routes(request: sipherd.Request) -> None:
     """t_relay() with the routes that t_on_branch() and t_on_failure() have armed."""
     values, targets = request.values, None
     on_branch = values.pop("on_branch", None) if IS_KAMAILIO else values.get("on_branch")
-    if "first_attempt" not in values:
+    if HAS_FAILURE_ROUTES and "first_attempt" not in values:
         values["first_attempt"] = request.save_changes(), values.get("destination")
     if on_branch and values.get("branches"):
         targets = await branch_targets(request, on_branch)

@@ -30,6 +30,7 @@ from workers.convert.destinations import (
     emit_next_hop,
     emit_relay_option,
 )
+from workers.convert.dialogs import emit_cdr_fields
 from workers.convert.flow_state import (
     FACT_CONTACT_FIXED,
     FACT_DYNAMIC_ROUTING,
@@ -98,6 +99,7 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         return FALSE
     report_rejected_request(scope)
     _emit_timeout_avps(scope)
+    emit_cdr_fields(scope)
     armed = {kind: _enter_armed_routes(scope, kind) for kind in _ARMED_ROUTE_KEYS}
     _report_differences(scope, armed["failure_route"])
     has_routes = armed["failure_route"] or armed["branch_route"]

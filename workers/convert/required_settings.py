@@ -104,13 +104,15 @@ def _apply_advertised_address(builder: SettingsBuilder) -> None:
     """Apply the script's global `advertised_address` to the converted listeners.
 
     It is added to each listener of the same IP version that has no advertised address of its own.
+    Only one listener can advertise each address and port.
     """
     for host in builder.advertised_hosts:
         for kind in TRANSPORTS:
             listed = builder.get_list_setting("listen", kind)
             for at, each in enumerate(listed):
-                if "=" not in each and ("[" in each) == ("[" in host):
-                    port = builder.values.get("advertised_port", each.rpartition(":")[2])
+                port = builder.values.get("advertised_port", each.rpartition(":")[2])
+                is_taken = any(other.endswith(f"={host}:{port}") for other in listed)
+                if "=" not in each and ("[" in each) == ("[" in host) and not is_taken:
                     listed[at] = f"{each}={host}:{port}"
 
 
@@ -120,7 +122,7 @@ def _defer_tls_listeners(builder: SettingsBuilder) -> None:
         return
     builder.sections.pop("tls", None)
     for kind in ("tls", "wss"):
-        if kept := builder.sections.get("listen", {}).pop(kind, None):
+        if (kept := builder.sections.get("listen", {}).pop(kind, None)) and kept.value:
             builder.pending_tls_listeners[kind] = kept.value
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from proxy.constants import reason_phrase
@@ -121,6 +122,14 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
     )
     if scope.function.context != REQUEST_CONTEXT or is_silent:
         return reject_call(scope, call, "this mid-registrar feature is not supported")
+    saves = set(re.findall(r"\bsave\s*\(\s*([^;)]*?)\s*\)", scope.script_text))
+    if len(saves) > 1:
+        text = "sipherd has one location table, and one set of [registrar] options for all calls"
+        scope.add_report_note(text, SEVERITY_ROUTING)
+    if is_single := flags.endswith(("4", "5")):
+        scope.constants["[registrar] max_contacts"] = "1"
+    if is_single or "f" in flags:
+        scope.constants["[registrar] when_full"] = '"replace"'
     if scope.path.kinds_with_fact(FACT_REPLY_HEADERS_ADDED):
         scope.add_report_note(
             "save() responds without the headers from append_to_reply()", SEVERITY_ROUTING

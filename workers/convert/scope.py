@@ -79,6 +79,7 @@ DISPATCH_BY_PRIORITY = "ds_select_dst() takes the gateway with the highest prior
 DISPATCH_BY_WEIGHT = "ds_select_dst() shares calls by the weights of the gateways"
 DISPATCHER_FROM_FILE = "the sets of dispatcher come from a file, not from a table"
 DIALOG_FLAG = "the flag that creates a dialog, dlg_flag"
+CDR_FIELD_PREFIX = "the variable for the CDR field "
 CHECKS_PRELOADED_ROUTE = "the script looks at the Route of new requests"
 
 
@@ -116,6 +117,7 @@ class VariableUsage:
     reading_routes: set[str] = field(default_factory=set)
     writing_routes: set[str] = field(default_factory=set)
     value_types: set[str] = field(default_factory=set)
+    reading_kinds: int = 0  # of a flag: the kinds of request for which it is read, as a bit mask
     persists_across_runs: bool = False  # a route may read the value from its own previous run
 
 
@@ -228,7 +230,7 @@ class TranslationScope:
         self.state_at_returns = UNREACHABLE  # the facts at the current route's returns so far
         self.nodes: Nodes = []
         self.statement: Statement | None = None
-        self.preceding_statements: list[Statement] = []  # the last statements of the current block
+        self.current_block: tuple[list[Statement], int] = [], 0  # with the statement's index
         self.row = self.last_row = 0
         self.enclosing_tests: list[Expression] = []
         self.loop_exits: list[FlowState] | None = None  # the facts at each `break` of a loop
@@ -244,6 +246,18 @@ class TranslationScope:
         self.short_circuit_depth = (
             0  # depth in right operands of `and` and `or`, which cannot emit lines
         )
+
+    @property
+    def preceding_statements(self) -> list[Statement]:
+        """The last few statements before the current one in its block."""
+        statements, at = self.current_block
+        return statements[max(at - 8, 0) : at]
+
+    @property
+    def following_statements(self) -> list[Statement]:
+        """The statements after the current one in its block."""
+        statements, at = self.current_block
+        return statements[at + 1 :]
 
     @property
     def can_await(self) -> bool:
@@ -441,6 +455,11 @@ class TranslationScope:
         kept = self.previous_variables.get(name)
         return not self.previous_variables or (kept is not None and bool(kept.reading_routes))
 
+    def kinds_that_read(self, flag: str) -> int:
+        """Return the mask of the request kinds for which a flag is read; -1 if not known yet."""
+        usage = self.previous_variables.get(flag)
+        return usage.reading_kinds if usage else 0 if self.previous_variables else -1
+
     def is_variable_shared(self, name: str) -> bool:
         """Return True if a script variable must be stored in `request.values`.
 
@@ -456,6 +475,7 @@ class TranslationScope:
     def read_variable(self, name: str, kind: str = BOOL) -> PythonExpression:
         """Return the code that reads a flag, or a route's argument if `kind` is `ANY`."""
         self.get_variable_usage(name).reading_routes.add(self.function.name)
+        self.get_variable_usage(name).reading_kinds |= self.path.request_kinds_mask
         is_assigned = name in self.function.assigned_variables
         if not is_assigned and self.function.name in self.repeatable_routes:
             self.get_variable_usage(name).persists_across_runs = True
@@ -469,7 +489,7 @@ class TranslationScope:
         """Emit an assignment to a variable, or only its side effects if it is never read."""
         usage = self.get_variable_usage(name)
         usage.value_types.add(value.kind)
-        if not self.is_variable_read(name):
+        if not self.kinds_that_read(name) & self.path.request_kinds_mask:
             self.emit_side_effects(value)
             return
         usage.writing_routes.add(self.function.name)

@@ -13,12 +13,12 @@ from urllib.parse import urlsplit
 from workers.convert.mappings import (
     SEVERITY_MINOR,
     SEVERITY_RECORDS,
-    SEVERITY_SECURITY,
     NameMapping,
     split_words,
 )
 from workers.convert.reading import read_script_text
 from workers.convert.report import NOTHING_TO_DO, VERDICT_NEEDS_DECISION
+from workers.convert.scope import CDR_FIELD_PREFIX
 from workers.convert.setting_map import find_setting
 from workers.settings.database_url import USERINFO_PATTERN
 from workers.settings.gateways import validate_sip_uri
@@ -39,6 +39,10 @@ _LISTENER_SEPARATOR: Final = re.compile(
 )
 # Variables whose values are in the standard CDR fields `caller`, `callee`, `source` and `number`.
 _STANDARD_CDR_VARIABLES: Final = split_words("$fU $fd $fu $tU $td $tu $si $rU $rd $ci $au")
+# Variables that have the same value when a request is relayed as when it is accounted.
+_REQUEST_VARIABLE: Final = re.compile(
+    r"\$(?:[ft][Uudn]|ft|[ro][Uud]|s[ip]|ci|ua|a[uUrdi]|Au|pr|proto|R[ip]|hdr\([\w-]+\))"
+)
 # early versions of Kamailio took a timer up to this value for seconds
 MAX_LEGACY_TIMER: Final = 120
 
@@ -101,7 +105,24 @@ def _convert_listeners(
                     VERDICT_NEEDS_DECISION, f"{kind} is not a supported transport"
                 )
             elif builder.values.get(f"disable_{kind}") != "1":
-                _convert_listener(builder, kind, found[2], found[3] or "", each)
+                for at, host in enumerate(_listener_hosts(builder, found[2])):
+                    _convert_listener(builder, kind, host, found[3] or "", "" if at else each)
+
+
+def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
+    """Return the addresses on which the original listens for a wildcard or an interface name."""
+    is_any = host in ("*", "0.0.0.0", "[::]")
+    names = sorted(builder.interfaces, key=lambda name: name == "lo") if is_any else [host]
+    found = [
+        f"[{each}]" if ":" in each else each
+        for name in names
+        for each in builder.interfaces.get(name, ())
+        if (":" in each) == (host == "[::]")
+    ]
+    if found:
+        text = f"{host} became this machine's {', '.join(found)}: change [listen] for another one"
+        builder.record_verdict(VERDICT_NEEDS_DECISION, text, SEVERITY_MINOR)
+    return found or [LOOPBACK_ADDRESS if host == "localhost" else host]
 
 
 def _convert_listener(
@@ -130,6 +151,34 @@ def _convert_listener(
         if not _is_unicast_ip(outside[1]):
             _convert_domain(builder, find_setting("alias", ""), "alias", outside[1])
     builder.append_to_list_setting("listen", kind, address)
+
+
+def _convert_websocket_listeners(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
+    """Move the listeners on which Kamailio accepts WebSocket; sipherd cannot share their ports.
+
+    They are those that the HTTP route requires by `$Rp != PORT`, or else the only one.
+    """
+    route = re.search(r"(?s)xhttp:request.*?ws_handle_handshake", builder.routes_text)
+    tests = re.findall(r"\$Rp\s*!=\s*(\S+?)(?=[\s)&])", route[0] if route else "")
+    ports = {builder.resolve_defines(each) for each in tests}
+    streams = [
+        (kind, each) for kind in ("tcp", "tls") for each in builder.get_list_setting("listen", kind)
+    ]
+    port_by_address = {each: each.partition("=")[0].rpartition(":")[2] for _, each in streams}
+    if not ports and route and len({*port_by_address.values()}) == 1:
+        ports = {*port_by_address.values()}
+    moved = [(kind, each) for kind, each in streams if port_by_address[each] in ports]
+    for kind, address in moved:
+        builder.get_list_setting("listen", kind).remove(address)
+        builder.append_to_list_setting("listen", "ws" if kind == "tcp" else "wss", address)
+    if moved:
+        text = f"port {' and '.join(sorted(ports))} now accepts only WebSocket, and no plain SIP"
+        builder.record_verdict(VERDICT_NEEDS_DECISION, text, SEVERITY_MINOR)
+    else:
+        text = "move the listeners that browsers use from tcp and tls to [listen] ws and wss"
+        builder.record_verdict(VERDICT_NEEDS_DECISION, text)
 
 
 def _is_unicast_ip(host: str) -> bool:
@@ -406,19 +455,23 @@ def _address_family(made: SettingsBuilder, word: NameMapping, name: str, value: 
 def _convert_cdr_fields(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
-    """Convert the acc module's extra fields whose value is a `$dlg_var(name)`; report the rest."""
-    for field in filter(None, map(str.strip, value.split(";"))):
-        if found := re.search(r"=\s*\$dlg_va[rl]\((\w+)\)$", field):
-            builder.append_to_list_setting("dialog", "cdr_variables", found[1], name)
-        elif (
-            name != "acc.log_extra"
-            or field.partition("=")[2].strip() not in _STANDARD_CDR_VARIABLES
-        ):
-            builder.record_verdict(
-                VERDICT_NEEDS_DECISION,
-                f"{field} is not written: see docs/billing.md",
-                SEVERITY_RECORDS,
-            )
+    """Convert acc's extra fields into dialog variables, which the policy sets and CDRs include."""
+    for field in filter(None, map(str.strip, re.sub(r"^\s*\w+\s*:", "", value).split(";"))):
+        column, _, source = map(str.strip, field.partition("="))
+        if name == "acc.extra_fields":  # `tag->column`: the script assigns $acc_extra(tag)
+            tag, _, column = map(str.strip, field.partition("->"))
+            column = builder.constants.setdefault(f"acc_extra {tag}", column or tag)
+        elif name == "acc.log_extra" and source in _STANDARD_CDR_VARIABLES:
+            continue
+        elif name in ("acc.db_extra", "acc.log_extra") and _REQUEST_VARIABLE.fullmatch(source):
+            builder.constants[f"{CDR_FIELD_PREFIX}{column}"] = source
+        elif not re.fullmatch(rf"\$dlg_va[rl]\({re.escape(column)}\)", source):
+            column = ""
+        if column.isidentifier() and len(builder.get_list_setting("dialog", "cdr_variables")) < 32:
+            builder.append_to_list_setting("dialog", "cdr_variables", column, name)
+        else:
+            text = f"{field} is not written: see docs/billing.md"
+            builder.record_verdict(VERDICT_NEEDS_DECISION, text, SEVERITY_RECORDS)
 
 
 def _convert_hep_collector(
@@ -450,7 +503,7 @@ def _convert_certificate(
 
 
 def _convert_tls_cfg(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
-    """Convert the server certificates in Kamailio's tls.cfg, and report its other options."""
+    """Convert the options in Kamailio's tls.cfg, under names such as `tls.server_method`."""
     path = builder.find_file(value)
     if path is None:
         builder.record_verdict(
@@ -459,13 +512,10 @@ def _convert_tls_cfg(builder: SettingsBuilder, mapping: NameMapping, name: str, 
         return
     sections = re.findall(r"(?ms)^\s*\[(.*?)\](.*?)(?=^\s*\[|\Z)", read_script_text(path))
     for title, text in sorted(sections, key=lambda each: not each[0].endswith("default")):
+        side = "server" if title.startswith("s") else "client"
         for key, given in re.findall(r"(?m)^\s*(\w+)\s*=\s*[\"']?([^\"'\s]+)", text):
-            is_server = title.startswith("s")
-            if key in ("certificate", "private_key") and is_server:
-                _convert_certificate(builder, find_setting(f"tls.{key}", ""), path.name, given)
-            elif not (is_server and key.endswith("_certificate") and as_flag(given) == "0"):
-                text = f"{path.name} [{title}] {key}: compare with the options in [tls]"
-                builder.record_verdict(VERDICT_NEEDS_DECISION, text, SEVERITY_SECURITY)
+            is_general = title.endswith("default") or key in ("certificate", "private_key")
+            builder.convert_setting(f"tls.{side if is_general else title}_{key}", as_flag(given))
 
 
 def as_flag(value: str) -> str:
@@ -498,6 +548,7 @@ CONVERTERS: Final[dict[str, Callable[[SettingsBuilder, NameMapping, str, str], N
     **dict.fromkeys(("listener_option", "probe", "policy"), _ignore_setting),
     "set": lambda made, word, name, _: made.set_from_toml(word.sipherd_equivalent, name),
     "listener": _convert_listeners,
+    "websocket": _convert_websocket_listeners,
     "domain": _convert_domain,
     "advertised": _convert_advertised_address,
     "database": _convert_database_url,

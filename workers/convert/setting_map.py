@@ -39,7 +39,7 @@ SETTINGS: Final = """
     acc.db_url alias_db.db_url auth_db.db_url avpops.db_url dialog.db_url dialplan.db_url
     dispatcher.db_url domain.db_url drouting.db_url group.db_url lcr.db_url load_balancer.db_url
     permissions.db_url sqlops.db_url sqlops.sqlcon uri.db_url uri_db.db_url usrloc.db_url
-    usrloc.cachedb_url db_default_url
+    usrloc.cachedb_url db_default_url speeddial.db_url
 [gateways.registrant] table | registrant
     uac_registrant.db_url uac.reg_db_url
 [storage] mode = "single-instance-no-db" | set
@@ -123,9 +123,16 @@ SETTINGS: Final = """
 [trace] hep | tracing
     siptrace.duplicate_uri proto_hep.hep_id
 [tls] certificate | certificate
-    tls.certificate tls_mgm.certificate tls_certificate
+    tls.certificate tls.server_certificate tls_mgm.certificate tls_certificate
 [tls] key | certificate
-    tls.private_key tls_mgm.private_key tls_private_key
+    tls.private_key tls.server_private_key tls_mgm.private_key tls_private_key
+[tls] minimum_version = "1.2" | set
+    tls.server_method=TLSv1.2+ tls.server_method=TLSv1.2 tls.tls_method=TLSv1.2+
+    tls.tls_method=TLSv1.2 tls_mgm.tls_method=TLSv1_2
+[tls] verify_servers = false | set
+    tls.client_verify_certificate=0 tls.verify_certificate=0
+[tls] verify_servers = true | set
+    tls.client_verify_certificate=1
 [tls] | tls_file
     tls.config
 [tables.NAME] | tables
@@ -140,7 +147,8 @@ routing.py | policy
     rest_client.curl_timeout auth.password_spec auth.calculate_ha1 auth_db.password_column
     auth_db.user_column auth_db.domain_column auth_db.load_credentials dialog.send_bye
     dialplan.attrs_pvar dispatcher.attrs_avp tm.disable_6xx_block
-    drouting.gw_attrs_avp drouting.gw_id_avp
+    drouting.gw_attrs_avp drouting.gw_id_avp uri.use_domain uri_db.use_domain speeddial.use_domain
+    auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain
 sipherd does the same | nothing
     auto_aliases=0 dns_use_search_list=1 check_via=0 enable_sctp=0 sip_warning=0 force_rport=1
     dialog.ka_interval=0 usrloc.cluster_mode=none
@@ -158,6 +166,9 @@ sipherd does the same | nothing
     load_balancer.probing_method=OPTIONS domain.register_myself=1 dialog.track_cseq_updates=1
     auth.qop=auth auth.disable_nonce_check=0 uri.use_uri_table=0 tls.require_certificate=0
     tls_mgm.require_cert=0 tls_require_client_certificate=0 sanity.autodrop=0 registrar.pn_enable=0
+    alias_db.use_domain=1 websocket.sub_protocols=1 uri_db.use_uri_table=0 topos.mask_callid=0
+    tls.server_verify_certificate=0 tls.server_require_certificate=0 tls.client_require_certificate
+    siptrace.hep_mode_on=1 siptrace.trace_to_database=0 acc.cdr_expired_dlg_enable=1
 tunes the old server's processes, memory, caches or database access | nothing
     fork mpath loadpath rundir run_dir workdir wdir user group uid gid disable_core_dump maxbuffer
     open_files_limit tcp_children tcp_workers timer_workers async_workers auto_scaling_profile
@@ -169,7 +180,9 @@ tunes the old server's processes, memory, caches or database access | nothing
     *.version_table *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
     cachedb_local.cache_table_size cachedb_local.cache_clean_period uac_registrant.timer_interval
     tm.reparse_on_dns_failover dns rev_dns proto_*.*_max_msg_chunks dialog.db_fetch_rows
-    dispatcher.ds_timer_mode uac.reg_timer_interval
+    dispatcher.ds_timer_mode uac.reg_timer_interval dispatcher.ds_hash_* auto_scaling_cycle
+    rest_client.max_async_transfers rest_client.connect_poll_interval http_client.keep_connections
+    dialog.wait_ack auth.force_stateless_reply tls.tls_force_run tls.ssl_*_buffers tls.session_cache
 concerns only the old server's log; see [log] | nothing
     debug debug_mode corelog log_* xlog_* stderror_* syslog_* latency_* xlog.* debugger.* acc.log_*
     rr.enable_socket_mismatch_warning
@@ -180,7 +193,8 @@ sipherd adds no Server or User-Agent header | nothing
     server_header user_agent_header server_signature
 changes only text that peers treat as opaque, or an internal key | nothing
     rr.enable_full_lr dialog.rr_param auth.secret tm.auto_inv_100_reason nat*.*_from uac.rr_*_param
-    rr.append_fromtag uac.restore_passwd topoh.* topology_hiding.th_*
+    rr.append_fromtag uac.restore_passwd topoh.mask_key topoh.mask_ip topoh.?param_* topoh.*_prefix
+    topoh.*_checks topos.sanity_checks topology_hiding.th_*_passwd topology_hiding.th_*_encode_*
 a phone's connection stays open while it is registered | nothing
     tcp_connection_lifetime registrar.tcp_persistent_flag tcp_keep* websocket.keepalive_*
     mid_registrar.tcp_persistent_flag
@@ -194,7 +208,7 @@ failed calls always get a CDR | nothing
     acc.failed_transaction_flag
 only affects functions that are reported wherever a route calls them | nothing
     avpops.avp_table exec.* cfgutils.initial_probability ndb_redis.server geoip2.path mmgeoip.*
-    carrierroute.* pdt.*
+    carrierroute.* pdt.* secsipid.* http_async_client.* http_client.httpcon cachedb_redis.*
 dispatcher | table_name
     dispatcher.table_name
 load_balancer | table_name
@@ -211,6 +225,8 @@ domain | table_name
     domain.domain_table
 dialplan | table_name
     dialplan.table_name
+subscriber | table_name
+    uri.db_table uri_db.db_table
 dialog | table_name
     dialog.table_name
 acc missed_calls | table_name
@@ -219,8 +235,6 @@ the standard column | column_name
     *.*_col *.*_column
 [listen] udp | address_family
     dns_try_ipv6=0
-does_uri_exist | only_affects
-    uri.use_domain uri_db.use_domain
 do_routing() | only_affects
     drouting.use_domain drouting.default_group
 the variable | variable
@@ -232,17 +246,22 @@ sipherd has its own rules for this | missing comfort
     tm.T?_timer tm.retr_timer? rr.enable_double_rr maxfwd.max_limit nathelper.*ping* *.*probing_*
     nathelper.remove_on_timeout_bflag dispatcher.ds_ping_* dispatcher.ds_inactive_threshold
     dispatcher.options_reply_codes auth.disable_nonce_check rtpengine.rtpengine_*tout
-    rtpengine.rtpengine_retr rest_client.connection_timeout
+    rtpengine.rtpengine_retr rest_client.connection_timeout tm.auto_inv_100 tm.auto_100trying
+    tm.cancel_b_method tm.ruri_matching tm.via1_matching websocket.cors_mode dialog.detect_spirals
+    topology_hiding.force_dialog uac.force_dialog uac.reg_retry_interval drouting.persistent_state
+    nathelper.nortpproxy_str acc.cdr_start_on_confirmed
+sipherd always compares the alias's domain | missing comfort
+    alias_db.use_domain
 sipherd writes one CDR per call: see docs/billing.md | missing records
     acc.*
 sipherd traces all messages, and only to [trace] hep | missing records
     siptrace.* tracer.* proto_hep.* sipdump.*
-check request.peer_names in the policy, and set [tls] client_ca | missing safety
+check request.certificate_names in the policy, and set [tls] client_ca | missing safety
     tls.require_certificate tls_mgm.require_cert tls_require_client_certificate
-    tls_require_certificate
+    tls_require_certificate tls.server_require_certificate
 compare with the options in [tls] | missing safety
     tls.* tls_mgm.* tls_*
-move the listeners that browsers use from tcp and tls to [listen] ws and wss | missing calls
+[listen] ws, wss | websocket
     websocket.so
 rtpproxy is not supported: install rtpengine and set [media] rtpengine | missing calls
     rtpproxy.rtpproxy_sock rtpproxy.db_url
@@ -258,7 +277,7 @@ use @sipherd.every(seconds) if the route needs no SIP message | missing records
     rtimer.*
 configure [push] | missing calls
     registrar.pn_*
-only BLF is supported: see request.watch() | missing calls
+only BLF is supported: see request.accept_subscription() | missing calls
     presence*.* xcap*.* pua*.* rls.*
 """
 
@@ -266,9 +285,10 @@ only BLF is supported: see request.watch() | missing calls
 PASSIVE_MODULES: Final = """
 acc alias_db async auth auth_db avp avpops benchmark cachedb_local cachedb_redis carrierroute
 cfgutils corex counters db_mysql db_postgres db_sqlite db_text debugger dialog dialplan dispatcher
+db_flatstore db_http db_mongodb db_redis uuid xml
 diversion domain drouting enum event_route event_routing exec fraud_detection geoip2 gflags group
 htable http_async_client http_client ipops jansson json kemix kex lcr load_balancer math mathops
-maxfwd mid_registrar mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options outbound path
+maxfwd mid_registrar mmgeoip mqueue mtree nat_traversal nathelper ndb_redis options path sctp stun
 pdt permissions pike pipelimit proto_bin proto_hep proto_tcp proto_tls proto_udp proto_ws proto_wss
 pv ratelimit regex registrar rest_client rr rtimer rtp_relay rtpengine rtpproxy sanity sdpops
 secfilter secsipid signaling sipmsgops siptrace siputils sl speeddial sqlops statistics tcpops
@@ -291,6 +311,8 @@ ORIGINAL_MODPARAM_DEFAULTS: Final = {
     "auth.algorithm": ("MD5", "MD5"),
     "pike.reqs_density_per_unit": ("30", "30"),
     "dispatcher.ds_ping_interval": ("0", "0"),
+    "tls.verify_certificate": ("0", None),
+    "tls_mgm.require_cert": (None, "1"),
 }
 
 _PASSIVE: Final = "only provides functions and parameters, which are listed where they are used"

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import tomllib
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -37,8 +38,14 @@ class SettingsBuilder:
     """Converts a script's global settings into the sections of sipherd.toml."""
 
     def __init__(
-        self, report: ReportCollector, defined: dict[str, str], folder: Path, is_kamailio: bool
+        self,
+        report: ReportCollector,
+        defined: dict[str, str],
+        folder: Path,
+        is_kamailio: bool,
+        interfaces: Mapping[str, list[str]],
     ) -> None:
+        self.interfaces = interfaces  # the IP addresses of this machine, by interface
         self.report = report
         self.defined = defined
         self.folder = folder
@@ -62,7 +69,7 @@ class SettingsBuilder:
     def convert_global_settings(self, settings: list[GlobalSetting], routes_text: str) -> None:
         """Convert core settings, modules and their parameters, and report each line's result."""
         self.routes_text = re.sub(
-            r"(?<=avp\()\w+", lambda found: self._resolve_defines(found[0]), routes_text
+            r"(?<=avp\()\w+", lambda found: self.resolve_defines(found[0]), routes_text
         )
         rows = [(each, *pair) for each in settings for pair in self._names_and_values(each)]
         self.values = {name: as_flag(value) for _, name, value in rows}
@@ -78,18 +85,22 @@ class SettingsBuilder:
         }
         if self.is_kamailio and "dispatcher.db_url" not in self.values:
             defaults["dispatcher.list_file"] = "dispatcher.list"
+        defaults["uac_registrant.db_url"] = self.values.get("db_default_url")
+        if self.values.get("tls_mgm.verify_cert", "").endswith("0"):
+            del defaults["tls_mgm.require_cert"]
         loads = {name: each for each, name, _ in rows}
         for name, default in defaults.items():
             load = loads.get(f"{name.partition('.')[0]}.so")
             if load and default and name not in self.values:
                 self.values[name] = default
                 rows.insert(0, (load, name, default))
+        rows.sort(key=lambda row: row[1] == "websocket.so")  # it needs all listeners
         for self.setting, name, value in rows:
-            self._convert_setting(name, as_flag(value))
+            self.convert_setting(name, as_flag(value))
 
     def _names_and_values(self, setting: GlobalSetting) -> list[tuple[str, str]]:
         """Return the settings on a line, named as in setting_map.py."""
-        first, second, third, *_ = map(self._resolve_defines, [*setting.values, "", "", ""])
+        first, second, third, *_ = map(self.resolve_defines, [*setting.values, "", "", ""])
         if setting.name.startswith("modparam"):
             return [(f"{module}.{second}", third) for module in first.split("|")]
         if setting.name.startswith("loadmodule"):
@@ -98,14 +109,14 @@ class SettingsBuilder:
             return [(setting.name, first)]
         # A custom parameter: `pstn.gw_ip = "10.0.0.1" desc "..."` becomes the constant PSTN_GW_IP.
         value = re.split(r"\s+desc(?:r|ription)?\s", setting.values[0])[0]
-        name, text = setting.name.replace(".", "_").upper(), self._resolve_defines(value)
+        name, text = setting.name.replace(".", "_").upper(), self.resolve_defines(value)
         is_number = re.fullmatch(r"-?\d+", self.defined.get(value, value))
         self.constants[name] = str(int(text)) if is_number else quote_python_string(text)
         lines = setting.first_line, setting.last_line
         self.report.record_verdict(*lines, VERDICT_CONVERTED, f"routing.py, {name}")
         return []
 
-    def _resolve_defines(self, value: str) -> str:
+    def resolve_defines(self, value: str) -> str:
         """Return a value with the script's defined names substituted and quotes removed."""
         value = value.strip()
         for _ in range(MAX_DEFINE_DEPTH):
@@ -116,7 +127,8 @@ class SettingsBuilder:
             value.strip("\"'"),
         )
 
-    def _convert_setting(self, name: str, value: str) -> None:
+    def convert_setting(self, name: str, value: str) -> None:
+        """Convert one setting of the current line by its row in setting_map.py."""
         word = find_setting(name, as_flag(value.rpartition("]")[2]))  # tls_mgm has `[domain]value`
         text, mode = word.sipherd_equivalent, word.conversion_mode
         if mode == "nothing":
@@ -189,7 +201,7 @@ class SettingsBuilder:
         for section in sorted(self.sections, key=lambda name: order.index(name.split(".")[0])):
             keys = self.sections[section]
             out += ["", f"[{section}]"]
-            for key, kept in keys.items():
+            for key, kept in ((key, kept) for key, kept in keys.items() if kept.value != []):
                 line = f"{key} = {_format_toml_value(kept.value)}"
                 out.append(
                     f"{line:<38} # {_replace_forbidden_characters(kept.trailing_comment)}"

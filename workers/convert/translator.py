@@ -109,7 +109,6 @@ class RouteTranslator(TranslationScope):
     readers, assigners = _READERS, _ASSIGNERS
     # the report's explanation for the converted statements of the current route
     converted_explanation = ""
-    following: Statement | None = None  # the next statement of the current block
 
     def translate_route(
         self, key: str, block: RouteBlock, entry_state: FlowState | None
@@ -190,16 +189,15 @@ class RouteTranslator(TranslationScope):
 
     def translate_block(self, statements: list[Statement]) -> Nodes:
         """Translate a list of statements, up to the first unreachable one."""
-        outer, self.nodes = (self.nodes, self.following), []
+        outer, self.nodes = (self.nodes, self.current_block), []
         for at, statement in enumerate(statements):
             if not self.path:
                 rows = statement.first_line, statements[-1].last_line
                 self.report.record_verdict(*rows, NOTHING_TO_DO, "no request gets here")
                 break
-            self.preceding_statements = statements[max(at - 8, 0) : at]
-            self.following = statements[at + 1] if at + 1 < len(statements) else None
+            self.current_block = statements, at
             self._translate_statement(statement)
-        made, (self.nodes, self.following) = self.nodes, outer
+        made, (self.nodes, self.current_block) = self.nodes, outer
         return made
 
     def _translate_statement(self, statement: Statement) -> None:
@@ -241,8 +239,8 @@ class RouteTranslator(TranslationScope):
         self.call_with_ignored_result = None
 
     def _translate_call_statement(self, statement: ExpressionStatement) -> None:
-        call = statement.value
-        asked = getattr(self.following, "test", None) or getattr(self.following, "value", None)
+        call, following = statement.value, next(iter(self.following_statements), None)
+        asked = getattr(following, "test", None) or getattr(following, "value", None)
         if (
             isinstance(call, Call)
             and asked
@@ -301,7 +299,7 @@ class RouteTranslator(TranslationScope):
         The code after it can then assume that authentication succeeded (return code 1).
         """
         self.nodes.append(IfNode(negate_expression(AUTHENTICATED), [JumpNode("exit")], []))
-        acts = self.following and any(find_unconverted_actions([self.following]))
+        acts = any(find_unconverted_actions(self.following_statements[:1], self.blocks))
         text = (
             "authorize() responds to a failure by itself, so the script's own handling never runs"
         )

@@ -75,6 +75,7 @@ name_addr({_CONTACT}, "uri") | {OPTIONAL} | ct.fields(uri) sel(contact.uri)
 uri_part(name_addr({_CONTACT}, "uri") or "", "host") | {OPTIONAL} | sel(contact.uri.host)
 param_value(name_addr({_CONTACT}, "params") or "", "expires") | {OPTIONAL} | sel(contact.expires)
 param_value(MESSAGE.headers["Via"], "branch") | {OPTIONAL} | sel(via[1].branch)
+item(MESSAGE.headers.get_all("Via", split=True), 1) | {OPTIONAL} | sel(via[2])
 name_addr(MESSAGE.headers.get("P-Asserted-Identity", ""), "uri") | {OPTIONAL} | ai
 name_addr(MESSAGE.headers.get("P-Preferred-Identity", ""), "uri") | {OPTIONAL} | pu
 name_addr(MESSAGE.headers.get("Remote-Party-ID", ""), "uri") | {OPTIONAL} | re

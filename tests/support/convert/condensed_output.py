@@ -9,6 +9,7 @@ from pathlib import Path
 from textwrap import wrap
 
 from tests.support.convert.conversion import REFUSAL, convert_text
+from workers.convert.destinations import NOTE_ACK_DESTINATION
 from workers.convert.runtime_source import HELPER_SOURCES
 
 USUAL = (  # boilerplate present in every conversion
@@ -22,6 +23,8 @@ QUOTED = re.compile(r"""(['"])(?:[^\\]|\\.)*?\1""")
 HEAD = re.compile(r" *(?:if|elif|else|for|while)\b.*:$")
 NO_PART = re.compile(r"^ *(?:if|for|while|async|try|with)\b|:$|  # ")
 SETTING = re.compile(r"(?:#!|;|modparam|loadmodule|[a-z][\w.]* *=[^=])")
+# Fragments do not set in-dialog requests aside, so most changes of the destination get this note.
+ACK_NOTE = re.compile(f"; {NOTE_ACK_DESTINATION}|{NOTE_ACK_DESTINATION}(?:; )?")
 
 
 def script_of(title: str, lines: str) -> str:
@@ -40,17 +43,18 @@ def said(folder: Path, title: str, lines: str, width: int = WIDTH) -> str:
     made = convert_text(folder, script, "x.cfg")
     rows = script.split("\n")
     out = [
-        f"! {each.entry.severity}: {each.entry.explanation}   <- "
-        f"{rows[each.line.number - 1].strip()}"
+        f"! {each.entry.severity}: {text}   <- {rows[each.line.number - 1].strip()}"
         for each in made.line_reports
-        if each.entry.verdict == "to decide"
+        if each.entry.verdict == "to decide" and (text := ACK_NOTE.sub("", each.entry.explanation))
     ]
     settings = made.files["sipherd.toml"].partition("\n\n")[2] + "\n"
     policy = made.files["routing.py"]
     compile(policy, "routing.py", "exec")
     policy = policy[policy.index("import sipherd\n") + 15 :]
     policy = re.sub(
-        r"(?m)^(?:IS_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request)\n", "", policy
+        r"(?m)^(?:(?:IS|HAS)_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request)\n",
+        "",
+        policy,
     )
     for text in (*USUAL, REFUSAL, *HELPER_SOURCES.values()):
         settings, policy = settings.replace(text, ""), policy.replace(text.strip("\n"), "")

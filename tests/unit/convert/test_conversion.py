@@ -80,7 +80,7 @@ REPORTED = [
     ("setflag(1);", "no converted statement tests this flag"),
     ('if (is_method("INFO")) t_newtran();', "sipherd creates and ends transactions by itself"),
     ('if (t_newtran()) append_hf("A: a"); else', "routing.py, route[]"),
-    ('append_hf("B: b");', "sipherd creates and ends transactions by itself"),
+    ('sl_send_reply("500", "B");', "sipherd creates and ends transactions by itself"),
     ("switch ($rU) {", "routing.py, route[]"),
     ('case "1": t_relay(); exit;', "routing.py, route[]"),
     ('case "2":', "routing.py, route[]"),

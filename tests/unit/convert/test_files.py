@@ -29,7 +29,8 @@ from workers.convert.runtime_source import HELPER_SOURCES
 FILES = Path(__file__).parent / "files.txt"
 MAIN = re.compile(r"\b(?:request_)?route *\{")
 PLAIN = re.compile(
-    r"(?m)^(?:IS_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request)\n|: sipherd\.Re\w+"
+    r"(?m)^(?:(?:IS|HAS)_\w+ = \w+|RELAY_OPTIONS = \{\}|@sipherd.on_every_request)\n"
+    r"|: sipherd\.Re\w+"
     r'|async def on_request.*\n    """The main route."""\n(?:    request.relay\(\)$)?'
 )
 

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.convert.conversion import convert_text, lint_errors
 from tests.support.convert.oracle.converted import list_decisions
+from workers.convert.conversion import convert_script
 from workers.convert.setting_map import SETTING_MAP
 from workers.settings.file import load_config
 
@@ -33,7 +34,13 @@ def modparam(name: str, value: object) -> str:
         ('loadmodule "auth_db.so"', "auth.use_domain", False),
         ('loadmodule "registrar.so"', "registrar.max_contacts", 32),
         (modparam("acc.db_flag", 1), "dialog.cdr_tables", True),
-        (modparam("acc.db_extra", "a=$dlg_var(b)"), "dialog.cdr_variables", ["b"]),
+        (modparam("acc.db_extra", "a=$si;b=$dlg_var(b)"), "dialog.cdr_variables", ["a", "b"]),
+        (modparam("acc.extra_fields", "db: a->b; c"), "dialog.cdr_variables", ["b", "c"]),
+        (
+            'loadmodule "uac_registrant.so"\ndb_default_url="sqlite:///a.db"',
+            "gateways.registrant.table",
+            "registrant",
+        ),
         (
             modparam("rtpengine.rtpengine_sock", "2 == udp:10.0.0.1:2223=3"),
             "media.rtpengine",
@@ -62,7 +69,10 @@ def test_setting_is_converted(tmp_path, head, setting, value):
         (modparam("usrloc.matching_mode", 3), "usrloc.matching_mode"),
         (modparam("usrloc.use_domain", 1) + 'loadmodule "auth_db.so"', "differ in use_domain"),
         (modparam("dispatcher.flags_col", "state"), "cannot use state"),
-        (modparam("acc.db_extra", "a=$si"), "a=$si is not written"),
+        (modparam("acc.db_extra", "a=$rs"), "a=$rs is not written"),
+        (modparam("acc.db_extra", "a=$dlg_var(b)"), "a=$dlg_var(b) is not written"),
+        (modparam("topology_hiding.th_passed_contact_params", "a"), "th_passed_contact_params"),
+        ('loadmodule "tls_mgm.so"', "tls_mgm.require_cert"),
         (modparam("rtpengine.rtpengine_sock", "unix:/run/a"), "unix:/run/a"),
         (modparam("htable.htable", "a=>dbtable=b"), "load a from its database table"),
         (modparam("lcr.tag_avp", "$avp(t)") + 'route[A] { xlog("$avp(t)"); }', "$avp(t)"),
@@ -106,3 +116,40 @@ def test_opensips_version_is_recognised_without_a_listener(tmp_path, setting, is
     routes = 'route { t_on_failure("F"); t_relay(); }\nfailure_route[F] { strip(1); t_relay(); }'
     made = convert_text(tmp_path, f"{setting}\n{routes}", "opensips.cfg")
     assert f"IS_OLD_OPENSIPS = {is_old}\n" in made.files["routing.py"]
+
+
+@pytest.mark.parametrize(
+    ("listener", "addresses"),
+    [
+        ("udp:eth1:5070", ["10.0.1.1:5070"]),
+        ("udp:0.0.0.0", ["10.0.0.1:5060", "10.0.1.1:5060", "127.0.0.1:5060"]),
+        ("udp:* as 192.0.2.9", ["10.0.0.1:5060=192.0.2.9:5060", "10.0.1.1:5060", "127.0.0.1:5060"]),
+        ("udp:[::]:5060", ["[2001:db8::1]:5060"]),
+    ],
+)
+def test_wildcard_or_interface_becomes_the_addresses_of_this_machine(tmp_path, listener, addresses):
+    interfaces = {"lo": ["127.0.0.1"], "eth0": ["10.0.0.1", "2001:db8::1"], "eth1": ["10.0.1.1"]}
+    (tmp_path / "a.cfg").write_text(f"listen={listener}{MAIN}")
+    made = convert_script(tmp_path / "a.cfg", {}, interfaces)
+    assert tomllib.loads(made.files["sipherd.toml"])["listen"]["udp"] == addresses
+    assert made.summary == "The conversion is complete, except for minor differences on 1 line"
+
+
+@pytest.mark.parametrize(
+    ("ports", "guard", "moved", "is_complete"),
+    [
+        ([8080], "", ["10.0.0.1:8080"], True),
+        ([5060, 8080], "if ($Rp != WS_PORT) exit;", ["10.0.0.1:8080"], True),
+        ([5060, 8080], "", None, False),
+        ([8080], 'if ($hdr(Origin) != "https://example.com") exit;', ["10.0.0.1:8080"], False),
+    ],
+)
+def test_websocket_listener_is_moved_if_the_script_identifies_it(
+    tmp_path, ports, guard, moved, is_complete
+):
+    head = "".join(f"listen=tcp:10.0.0.1:{port}\n" for port in ports)
+    route = f"event_route[xhttp:request] {{ {guard} ws_handle_handshake(); }}"
+    text = f'{KAMAILIO}#!define WS_PORT 8080\nloadmodule "websocket.so"\n{head}{MAIN}{route}'
+    made = convert_text(tmp_path, text)
+    assert tomllib.loads(made.files["sipherd.toml"])["listen"].get("ws") == moved
+    assert ("NOT" not in made.summary, lint_errors(tmp_path)) == (is_complete, [])

@@ -25,6 +25,7 @@ OPTIONAL_MODULES = {
     "dialplan": r"\bdp_",
     "dispatcher": r"\bds_",
     "domain": r"_local\(|lookup_domain",
+    "speeddial": r"sd_lookup",
     "sqlops": r"\bsql_",
 }
 OPENSIPS_MODULES = """proto_udp signaling sl tm rr maxfwd usrloc registrar textops sipmsgops auth

@@ -23,6 +23,7 @@ from workers.convert.stage import SocketNetwork, run_isolated, running_server
 
 ROOTS = (Path("/"), Path(sys.prefix) / "debian")  # ./test unpacks the database modules
 SCHEMAS = "standard auth_db alias_db permissions dialplan dispatcher domain group usrloc acc"
+SCHEMAS += " speeddial"
 USERS = "INSERT INTO subscriber (username, domain, password) VALUES " + ", ".join(
     f"('{name}', '{DOMAIN}', 'secret')" for name in ("alice", "bob")
 )

@@ -1,0 +1,90 @@
+"""Whatever a script does in code that sipherd never runs is reported."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.convert.conversion import convert_text
+from tests.support.convert.oracle.converted import list_decisions
+from workers.convert.code import PythonExpression, is_side_effect_free
+from workers.convert.conversion import NOTE_NO_DATABASE, NOTE_NO_TRACKED_CALLS
+from workers.convert.destinations import NOTE_ACK_DESTINATION
+
+ALARM = 'route[ALARM] { if ($si == "a") xlog("a"); else raise_event("a"); }'
+
+
+def decisions(tmp_path, main: str) -> str:
+    return "\n".join(list_decisions(convert_text(tmp_path, f"route {{ {main} }}\n{ALARM}")))
+
+
+@pytest.mark.parametrize(
+    ("main", "is_reported"),
+    [
+        ("if (!t_relay()) route(ALARM);", True),
+        ("if (t_relay()) exit; route(ALARM);", True),
+        ("t_relay(); if ($rc < 0) route(ALARM);", True),
+        ("if (!sanity_check()) { route(ALARM); exit; }", True),
+        ('if (is_method("ACK")) route(ALARM);', True),
+        ('if (!t_relay()) { xlog("a"); sl_reply_error(); }', False),
+        ('if (!is_method("BYE")) exit; if (is_method("INFO")) route(ALARM);', False),
+    ],
+)
+def test_action_after_a_result_that_sipherd_never_has_is_reported(tmp_path, main, is_reported):
+    assert ('raise_event("a")' in decisions(tmp_path, main)) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("before", "is_reported"),
+    [
+        ("", True),
+        ("if (!loose_route()) exit;", True),
+        ('if (!is_method("INVITE|ACK|BYE")) exit;', True),
+        ("if (has_totag()) exit;", False),
+        ("if (loose_route()) exit;", False),
+        ('if (is_method("ACK")) exit;', False),
+        ('if (!is_method("INVITE")) exit;', False),
+    ],
+)
+@pytest.mark.parametrize("change", ['$du = "sip:a";', 'sethost("a");', "ds_select_dst(1, 0);"])
+def test_destination_that_an_ack_would_get_is_reported(tmp_path, before, change, is_reported):
+    assert (
+        NOTE_ACK_DESTINATION in decisions(tmp_path, f"{before} {change} t_relay();")
+    ) == is_reported
+
+
+@pytest.mark.parametrize(
+    ("route", "is_complete"),
+    [
+        ('local_route { if (is_method("BYE")) acc_db_request("timeout", "acc"); }', True),
+        ('local_route { if (is_method("BYE")) xlog("a"); else append_hf("A: b"); }', False),
+        ('error_route { sl_send_reply("400", "Bad"); exit; }', True),
+        ('onsend_route { if ($si == "a") xlog("a"); }', True),
+        ('onsend_route { if ($si == "a") drop; }', False),
+    ],
+)
+def test_unconverted_route_is_minor_only_without_actions(tmp_path, route, is_complete):
+    summary = convert_text(tmp_path, f"route {{ t_relay(); }}\n{route}").summary
+    assert (summary.endswith("on 1 line"), "NOT" not in summary) == (is_complete, is_complete)
+
+
+@pytest.mark.parametrize(
+    ("main", "note"),
+    [
+        ('if (www_authorize("", "subscriber")) save("location");', NOTE_NO_DATABASE),
+        ('do_accounting("log"); t_relay();', NOTE_NO_TRACKED_CALLS),
+    ],
+)
+def test_missing_precondition_makes_the_conversion_incomplete(tmp_path, main, note):
+    made = convert_text(tmp_path, f"route {{ {main} }}")
+    assert note in made.general_notes
+    assert "NOT" in made.summary
+
+
+def test_second_location_table_is_reported(tmp_path):
+    assert "one location table" in decisions(tmp_path, 'if ($sp == 1) save("a"); else save("b");')
+
+
+def test_unknown_call_counts_as_a_side_effect():
+    assert is_side_effect_free(PythonExpression('text_of(request.headers.get("await f()"))'))
+    assert not is_side_effect_free(PythonExpression("text_of(request.anything())"))
+    assert not is_side_effect_free(PythonExpression("anything(reply)"))
