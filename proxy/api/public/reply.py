@@ -10,7 +10,7 @@ import cython
 
 from proxy.api.public.headers import Headers, wrap_headers
 from proxy.api.public.sdp import Sdp
-from proxy.api.public.snapshot import Snapshot
+from proxy.api.public.snapshot import Snapshot, wrap_snapshot
 from proxy.api.public.values import (
     Address,
     Gateway,
@@ -83,7 +83,7 @@ class Response:
     @property
     def received(self) -> Snapshot:
         """The response as it arrived, without the policy's changes."""
-        return Snapshot(self._received)
+        return wrap_snapshot(self._received)
 
     @property
     def source(self) -> Address | None:

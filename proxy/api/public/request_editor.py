@@ -146,6 +146,8 @@ class RequestEditor(RequestFields):
             request.relay(request.lookup())
         """
         relay = self._request.relaying
+        if not relay.message.has(ROUTE) and not relay.remaining_routes:
+            return
         relay.get_loop_hash()  # it covers the Route as received
         relay.drop_routes = len(relay.message.values(ROUTE))
         relay.drop_last_route = False

@@ -1,10 +1,12 @@
 cimport cython
 from proxy.api.public.headers cimport wrap_headers
 from proxy.api.public.server cimport Server
+from proxy.api.public.snapshot cimport wrap_snapshot
 from proxy.api.public.values cimport (
+    Target,
+    checked_target_uri,
     decode_text,
     encode_text,
-    unwrap_target,
     wrap_address,
     wrap_gateway,
     wrap_uri,

@@ -10,15 +10,16 @@ import cython
 from proxy.api.public.headers import Headers, wrap_headers
 from proxy.api.public.sdp import Sdp
 from proxy.api.public.server import Server
-from proxy.api.public.snapshot import Snapshot, changed_snapshot
+from proxy.api.public.snapshot import Snapshot, changed_snapshot, wrap_snapshot
 from proxy.api.public.values import (
     Address,
     Gateway,
+    Target,
     Uri,
     User,
+    checked_target_uri,
     decode_text,
     encode_text,
-    unwrap_target,
     wrap_address,
     wrap_gateway,
     wrap_uri,
@@ -54,7 +55,9 @@ class RequestFields(Server):
 
     @uri.setter
     def uri(self, uri: str | Uri) -> None:
-        self._request.set_request_uri(unwrap_target(uri).uri)
+        parsed = checked_target_uri(uri.uri if isinstance(uri, Target) else uri)
+        self._request.set_request_uri(parsed.raw)
+        self._request._uri = parsed
 
     @property
     def original_uri(self) -> Uri:
@@ -125,7 +128,7 @@ class RequestFields(Server):
     @property
     def received(self) -> Snapshot:
         """The request as it arrived, without the policy's changes."""
-        return Snapshot(self._request.message)
+        return wrap_snapshot(self._request.message)
 
     def snapshot(self) -> Snapshot:
         """Return a read-only copy of the request, with the changes that were made so far.

@@ -3,6 +3,7 @@ from proxy.api.public.headers cimport header_lines
 from proxy.api.public.reply cimport wrap_result
 from proxy.api.public.values cimport checked_uri, decode_text, encode_text, wrap_target
 from proxy.api.request cimport Request as InternalRequest
+from proxy.core.runner cimport PolicyRunner
 
 @cython.final
 cdef class Converted:
@@ -10,8 +11,8 @@ cdef class Converted:
     cdef object _convert
 
 cdef class Server:
-    cdef object _runner
+    cdef PolicyRunner _runner
     cdef InternalRequest _request  # here, so that `Request` has the size that the free list serves
 
 @cython.locals(view=Server)
-cpdef Server wrap_server(object runner)
+cpdef Server wrap_server(PolicyRunner runner)

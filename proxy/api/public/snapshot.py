@@ -1,13 +1,22 @@
+# cython: embedsignature=True, embedsignature.format=clinic
 """`sipherd.Snapshot`: a read-only message, which later changes by the policy do not affect."""
 
 from __future__ import annotations
 
+import cython
+
 from proxy.api.public.headers import Headers, wrap_headers
 from proxy.api.public.values import Uri, decode_text, encode_text, wrap_uri
+from proxy.errors import BadMessage
+from proxy.sip.header_ids import CONTACT
+from proxy.sip.headers import contact_uri
 from proxy.sip.message import Message, parse
 from proxy.sip.uri import parse_uri
 
 
+@cython.no_gc
+@cython.freelist(8)
+@cython.cclass
 class Snapshot:
     """A read-only request or response, from `received` or from `Request.snapshot`.
 
@@ -18,8 +27,9 @@ class Snapshot:
 
     __slots__ = ("_message",)
 
-    def __init__(self, message: Message) -> None:
-        self._message = message
+    def __init__(self) -> None:
+        self._message: Message
+        raise TypeError("snapshots come from a message, as in request.received")
 
     @property
     def from_uri(self) -> Uri:
@@ -62,6 +72,25 @@ class Snapshot:
         return self._message.cseq
 
     @property
+    def via_host(self) -> str:
+        """The host in the topmost Via, in lower case and without brackets."""
+        return decode_text(self._message.via.host)
+
+    @property
+    def via_port(self) -> int | None:
+        """The port in the topmost Via, or None if it has none."""
+        return self._message.sent_by_port() or None
+
+    @property
+    def contact_uri(self) -> Uri | None:
+        """The URI of the first Contact; None if there is none, or if it is `*` or malformed."""
+        text = contact_uri(self._message.header(CONTACT) or b"")
+        try:
+            return wrap_uri(parse_uri(text)) if text else None
+        except BadMessage:
+            return None
+
+    @property
     def headers(self) -> Headers:
         """The headers by name."""
         return wrap_headers(None, None, self._message)
@@ -77,7 +106,14 @@ class Snapshot:
         return decode_text(self._message.data[self._message.start :])
 
 
+def wrap_snapshot(message: Message) -> Snapshot:
+    """Return the read-only view of a message."""
+    view = Snapshot.__new__(Snapshot)
+    view._message = message
+    return view
+
+
 def changed_snapshot(start_line: bytes, headers: Headers, body: bytes) -> Snapshot:
     """Return a snapshot of the message that consists of these parts."""
     lines = [encode_text(f"{name}: {value}") for name, value in headers.items()]
-    return Snapshot(parse(b"\r\n".join([start_line, *lines, b"", body])))
+    return wrap_snapshot(parse(b"\r\n".join([start_line, *lines, b"", body])))

@@ -27,6 +27,7 @@ cdef class Gateway:
 
 cdef class Target:
     cdef InternalTarget _target
+    cdef InternalUri _parsed_uri
 
 @cython.final
 cdef class Branch(Target):
@@ -51,6 +52,8 @@ cpdef Branch wrap_branch(InternalTarget target, str gateway)
 cpdef InternalTarget unwrap_target(object target)
 @cython.locals(view=Uri)
 cpdef InternalUri checked_uri(object uri)
+@cython.locals(parsed=InternalUri)
+cpdef InternalUri checked_target_uri(object uri)
 @cython.locals(parsed=InternalUri)
 cpdef bytes checked_next_hop(object uri)
 @cython.locals(changes=HeaderChanges)

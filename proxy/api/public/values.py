@@ -26,7 +26,7 @@ if not cython.compiled:
     from proxy.sip.grammar import contains_text
 
 _ESCAPE = re.compile(rb"%([0-9A-Fa-f]{2})")
-_TARGET_SCHEMES = (b"sip", b"sips", b"tel", b"urn")
+_OTHER_TARGET_SCHEMES = (b"tel", b"urn")
 
 
 def decode_text(data: bytes) -> str:
@@ -37,7 +37,8 @@ def decode_text(data: bytes) -> str:
 def encode_text(text: object) -> bytes:
     """Encode a str or a `Uri`; raise TypeError for anything else, bytes included."""
     if isinstance(text, str):
-        return text.encode("utf-8", "surrogateescape")
+        encoded: bytes = cython.cast(str, text).encode("utf-8", "surrogateescape")
+        return encoded
     if isinstance(text, Uri):
         return encode_text(str(text))
     raise TypeError(f"expected str, not {type(text).__name__}: {text!r}")
@@ -131,7 +132,9 @@ class Uri:
         return f"Uri({str(self)!r})"
 
     def __eq__(self, other: object) -> bool:
-        return str(self) == str(other) if isinstance(other, (Uri, str)) else NotImplemented
+        if isinstance(other, Uri):
+            return self._uri.raw == checked_uri(other).raw
+        return str(self) == other if isinstance(other, str) else NotImplemented
 
     def __hash__(self) -> int:
         return hash(str(self))
@@ -302,23 +305,26 @@ class Target:
         request.relay(sipherd.Target("sip:100@example.net", next_hop="sip:192.0.2.7"))
     """
 
-    __slots__ = ("_target",)
+    __slots__ = ("_parsed_uri", "_target")
 
     def __init__(
         self, uri: str | Uri, *, next_hop: str | Uri | None = None, socket: str | None = None
     ) -> None:
+        self._parsed_uri: InternalUri | None = checked_target_uri(uri)  # the last one parsed
         self._target: InternalTarget = target_for(
-            _checked_target_uri(uri), checked_next_hop(next_hop), encode_text(socket or "")
+            self._parsed_uri.raw, checked_next_hop(next_hop), encode_text(socket or "")
         )
 
     @property
     def uri(self) -> Uri:
         """The Request-URI that is sent to this target. Assign a str or a `Uri` to change it."""
-        return wrap_uri(parse_uri(self._target.uri))
+        if self._parsed_uri is None or self._parsed_uri.raw != self._target.uri:
+            self._parsed_uri = parse_uri(self._target.uri)
+        return wrap_uri(self._parsed_uri)
 
     @uri.setter
     def uri(self, uri: str | Uri) -> None:
-        self._target.uri = _checked_target_uri(uri)
+        self._target.uri = checked_target_uri(uri).raw
 
     @property
     def next_hop(self) -> Uri | None:
@@ -486,6 +492,7 @@ def unwrap_selected_gateway(gateway: Gateway) -> Any:
 def wrap_target(target: InternalTarget) -> Target:
     """Return the public view of a target."""
     view = Target.__new__(Target)
+    view._parsed_uri = None
     view._target = target
     return view
 
@@ -493,6 +500,7 @@ def wrap_target(target: InternalTarget) -> Target:
 def wrap_branch(target: InternalTarget, gateway: str | None) -> Branch:
     """Return the view of a target that an `on_branch` handler gets."""
     view = Branch.__new__(Branch)
+    view._parsed_uri = None
     view._target = target
     view._gateway = gateway
     return view
@@ -503,7 +511,7 @@ def unwrap_target(target: Target | Uri | str) -> InternalTarget:
     if isinstance(target, Target):
         view = target
         return view._target
-    return target_for(_checked_target_uri(target), b"", b"")
+    return target_for(checked_target_uri(target).raw, b"", b"")
 
 
 def checked_uri(uri: Uri | str) -> InternalUri:
@@ -517,11 +525,13 @@ def checked_uri(uri: Uri | str) -> InternalUri:
         raise ValueError(f"{uri!r} is not a valid URI: {error.reason}") from None
 
 
-def _checked_target_uri(uri: Uri | str) -> bytes:
+def checked_target_uri(uri: Uri | str) -> InternalUri:
+    """Parse a Request-URI from the policy; raise ValueError if a request cannot be sent to it."""
     parsed = checked_uri(uri)
-    if parsed.scheme not in _TARGET_SCHEMES:  # "pbx.example.com:5060" is a valid absolute URI
+    # "pbx.example.com:5060" is a valid absolute URI
+    if not parsed.is_sip and parsed.scheme not in _OTHER_TARGET_SCHEMES:
         raise ValueError(f'a target must start with "sip:", "sips:", "tel:" or "urn:": {uri!r}')
-    return parsed.raw
+    return parsed
 
 
 def checked_next_hop(uri: Uri | str | None) -> bytes:

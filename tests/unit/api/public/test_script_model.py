@@ -5,7 +5,9 @@ import hashlib
 
 import pytest
 
+from proxy.api.public.snapshot import wrap_snapshot
 from proxy.errors import ConfigError
+from proxy.sip.message import parse
 from tests.support.decorated_policies import (
     BOB,
     BOBS_PHONE,
@@ -297,3 +299,23 @@ def test_result_that_is_stored_in_values_does_not_leak_its_request(tmp_path):
     finally:
         gc.enable()
     assert logged(kit) == [{"alive": 0}] * 2
+
+
+@pytest.mark.parametrize(
+    ("via", "contact", "expected"),
+    [
+        ("Phone.Example:5070", '"A, B" <sip:a@10.0.0.7:5062>;q=1', ("phone.example", 5070, 5062)),
+        ("[2001:DB8::1]", "sip:a@10.0.0.7:5062;expires=9, <sip:b>", ("2001:db8::1", None, 5062)),
+        ("192.0.2.1", "*", ("192.0.2.1", None, None)),
+        ("192.0.2.1", "<sip:a@10.0.0.7:port>", ("192.0.2.1", None, None)),
+        ("192.0.2.1", "<sip:a@10.0.0.7", ("192.0.2.1", None, None)),
+    ],
+)
+def test_snapshot_has_the_via_and_contact_addresses(via, contact, expected):
+    text = (
+        f"OPTIONS sip:b SIP/2.0\r\nVia: SIP/2.0/UDP {via};branch=z9hG4bK1\r\nContact: {contact}\r\n"
+        "From: <sip:a@b>;tag=1\r\nTo: <sip:b>\r\nCall-ID: 1\r\nCSeq: 1 OPTIONS\r\n\r\n"
+    )
+    message = wrap_snapshot(parse(text.encode()))
+    port = message.contact_uri and message.contact_uri.port
+    assert (message.via_host, message.via_port, port) == expected

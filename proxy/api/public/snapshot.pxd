@@ -1,0 +1,14 @@
+cimport cython
+from proxy.api.public.headers cimport wrap_headers
+from proxy.api.public.values cimport decode_text, wrap_uri
+from proxy.sip.message cimport Message
+from proxy.sip.uri cimport parse_uri
+
+cdef int CONTACT
+
+@cython.final
+cdef class Snapshot:
+    cdef Message _message
+
+@cython.locals(view=Snapshot)
+cpdef Snapshot wrap_snapshot(Message message)
