@@ -8,6 +8,7 @@ from typing import Final
 
 from workers.convert.arguments import Handler, argument_text, reject_call, translate_argument
 from workers.convert.code import (
+    ANY,
     BOOL,
     COMPARISON_PRECEDENCE,
     FALSE,
@@ -21,6 +22,7 @@ from workers.convert.flow_state import FlowState
 from workers.convert.grammar import Call, format_expression
 from workers.convert.layout import IfNode, JumpNode
 from workers.convert.scope import REPLY_CONTEXT, SUBROUTE_TYPES, RouteSummary, TranslationScope
+from workers.convert.variables import ParsedVariable
 
 
 def translate_route_call(
@@ -35,7 +37,9 @@ def translate_route_call(
             scope.emit_side_effects(code)
         return code
     for at, each in enumerate(call.arguments[1:], 1):
-        scope.write_variable(f"param_{at}", translate_argument(scope, each))
+        scope.write_variable(
+            f"{scope.names['route', name]}_param_{at}", translate_argument(scope, each)
+        )
     key = scope.mark_route_reachable(kind, name)
     scope.record_route_entry(key, scope.path)
     summary = scope.previous_routes.get(key) or RouteSummary()
@@ -51,6 +55,12 @@ def translate_route_call(
         _emit_call(scope, text, summary)
     _update_facts_after_call(scope, summary)
     return code
+
+
+def read_route_parameter(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
+    """Translate `$param(1)`, an argument of the current route."""
+    route = scope.names.get(("route", scope.function.name.partition("[")[2][:-1]), "route")
+    return scope.read_variable(f"{route}_param_{variable.argument}", ANY)
 
 
 def _emit_call(scope: TranslationScope, text: str, summary: RouteSummary) -> None:

@@ -74,6 +74,7 @@ _PURE_CALLS: Final = frozenset(
         ),
         *split_words(
             "any bool dict filter format getattr int isinstance len map range str destination_uri"
+            " failure"
             " find_contacts is_first_hop is_myself is_nat_contact nat_test .get .get_all .table"
             " .is_local .is_local_domain .find_gateway .check_source_address .profile_size .lower"
             " .upper .startswith .endswith .strip .lstrip .rstrip .split .join .partition .find"

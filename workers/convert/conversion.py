@@ -191,7 +191,7 @@ _DATABASE_USE_PATTERN: Final = re.compile(
     r"\.(?:authorize\((?![^)]*password=)|(?:alias_lookup|check_source_address|check_trusted|routes"
     r"|sql_query|translate)\(|source_group)"
 )
-_TRACKING_PATTERN: Final = re.compile(r"\.(?:record_route|create_dialog|hide_topology|b2bua)\(")
+_TRACKING_PATTERN: Final = re.compile(r"\.(?:record_route|create_dialog|hide_top|b2bua|anchor_)")
 # Route types that run only if another route names them.
 CALLED_ROUTE_TYPES: Final = ("route", "failure_route", "branch_route", "onreply_route")
 

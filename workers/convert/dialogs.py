@@ -42,6 +42,7 @@ from workers.convert.scope import (
     BRANCH_CONTEXT,
     CDR_FIELD_PREFIX,
     CHECKS_PRELOADED_ROUTE,
+    DEFAULT_REPLY_ROUTE,
     DIALOG_FLAG,
     REPLY_CONTEXT,
     REQUEST_CONTEXT,
@@ -180,6 +181,10 @@ def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> 
     if scope.is_variable_assigned(f"per branch {name}"):
         scope.add_report_note(
             f"{format_expression(call)}: parallel branches share the flag", SEVERITY_ROUTING
+        )
+    if scope.function.name == DEFAULT_REPLY_ROUTE and name not in scope.function.assigned_variables:
+        scope.add_report_note(
+            f"{name}: the original hides the request's flags here", SEVERITY_ROUTING
         )
     if is_nat and has_contact:
         return logical_or(flag, PythonExpression("is_nat_contact(request)", BOOL))

@@ -60,6 +60,7 @@ _SQL_VALUE_PATTERN: Final = re.compile(
 _SQL_OPERATOR_REGEX: Final = r"[=<>|*/+-]|\b(?:[ri]?like|regexp|between|limit|offset)\b"
 _SQL_KEYWORD_REGEX: Final = r"[,(]|\b(?:select|where|having|on|and|or|not|when|then|else|escape)"
 _UNTYPED_ARGUMENT: Final = re.compile(r"(?i)\b(?:concat\w*|format|jsonb?_build_\w+) ?\([^()]*:\w")
+_UNWRITTEN_TABLE_PATTERN: Final = re.compile(r"(?i)\b(?:from|join|update) `?(location|dialog)\b")
 _SQL_ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t", "0": "\0", "%": "\\%", "_": "\\_"}
 _SQL_ESCAPE_TRANSFORMATION: Final = re.compile(
     r"\{(?:s\.escape\.common|sql\.val(?:\.str|\.int)?)\}\)$"
@@ -94,6 +95,8 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
         (encode_sql_query if is_read else encode_sql_write)(statement, dict.fromkeys(values), 1)
     except ValueError as error:
         return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
+    if is_kamailio(scope) and (table := _UNWRITTEN_TABLE_PATTERN.search(statement)):
+        scope.add_report_note(f"sipherd does not write the table {table[1]}", SEVERITY_ROUTING)
     given = "".join(f", {name}={value}" for name, value in values.items())
     method = "sql_query" if is_read else "sql_execute"
     code = (

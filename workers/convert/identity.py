@@ -25,12 +25,19 @@ from workers.convert.code import (
     PythonExpression,
     as_int,
     as_str,
+    logical_and,
     quote_python_string,
 )
 from workers.convert.flow_state import FACT_AUTH_REJECTED, FACT_UNHANDLED
 from workers.convert.grammar import Call, IfStatement, format_expression
 from workers.convert.idioms import find_unconverted_actions, is_called_conditionally
-from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, SEVERITY_SECURITY
+from workers.convert.mappings import (
+    FUNCTION_MAP,
+    SEVERITY_MINOR,
+    SEVERITY_ROUTING,
+    SEVERITY_SECURITY,
+)
+from workers.convert.matching import build_method_test
 from workers.convert.passwords import password_argument
 from workers.convert.scope import IS_KAMAILIO_KEY, REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
 from workers.convert.variables import translate_variable
@@ -84,6 +91,15 @@ def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
     scope.add_facts(removed=[FACT_UNHANDLED, FACT_AUTH_REJECTED])
     return scope.skip("authorize() has sent the challenge")
+
+
+def _convert_consume_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `consume_credentials()`. `authorize()` leaves them only in a REGISTER."""
+    if scope.path.kinds_with_fact(FACT_UNHANDLED) and "REGISTER" in scope.path.methods:
+        is_verified = PythonExpression('request.values.get("user")', BOOL)
+        test = logical_and(build_method_test(scope, {"REGISTER"}), is_verified)
+        scope.emit_guarded(test, 'del request.headers["Authorization"]')
+    return scope.skip(FUNCTION_MAP[call.name].sipherd_equivalent)
 
 
 def _convert_has_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -228,6 +244,7 @@ def _convert_update_stat(scope: TranslationScope, call: Call) -> PythonExpressio
 HANDLERS: Final[dict[str, Handler]] = {
     "authorize": _convert_authorize,
     "challenge": _convert_challenge,
+    "consume_credentials": _convert_consume_credentials,
     "has_credentials": _convert_has_credentials,
     "check_identity": _convert_check_identity,
     "is_local": _convert_is_local,

@@ -109,7 +109,7 @@ request.reply(headers=) | append_to_reply
 reply.change_status(486) | change_status
     change_reply_status (*, *)
 request.save() | save
-    save (*, (0x)?0*[0145]|[mf]+|((memory-only|force-registration),? ?)+) $rc
+    save (*, (0x)?0*[0145]|(m(emory-only)?|f(orce-registration)?|p[012]|path-[ols]\w+|,| )+) $rc
 request.lookup() | lookup
     lookup (*, m|method-filtering|.*[$:].*, *)
 request.lookup(uri) | registered
@@ -168,7 +168,7 @@ sipherd creates and ends transactions by itself | done
 sipherd opens, keeps and closes connections by itself | done
     set_reply_close set_reply_no_connect set_forward_no_connect set_forward_close
     tcp_keepalive_enable tcp_keepalive_disable tcp_set_connection_lifetime (...)
-sipherd removes the credentials that it has verified | done
+authorize() removes the credentials that it has verified | consume_credentials
     consume_credentials
 sipherd accepts WebSocket connections on [listen] ws and wss | done
     ws_handle_handshake

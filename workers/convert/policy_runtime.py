@@ -15,8 +15,8 @@ from workers.convert.value_runtime import is_within, name_addr, uri_part
 # fmt: off
 __all__ = [
     "append_branch", "branch_targets", "change_host", "current_target", "destination_uri",
-    "find_contacts", "fix_nated_sdp", "header_pairs", "insert_header", "is_first_hop", "is_myself",
-    "is_nat_contact", "lookup", "media_options", "missing", "nat_test", "next_gateway",
+    "failure", "find_contacts", "fix_nated_sdp", "header_pairs", "insert_header", "is_first_hop",
+    "is_myself", "is_nat_contact", "lookup", "media_options", "missing", "nat_test", "next_gateway",
     "redirect_contacts", "relay", "relay_with_routes", "remove_received", "rtpengine_options",
     "select_gateways", "set_dialog_timeout", "set_outbound_proxy", "set_relay_option",
     "set_send_socket", "take_targets",
@@ -126,7 +126,9 @@ def next_gateway(request: sipherd.Request, in_uri: bool = False) -> bool:
         return False
     gateway = request.values["gateways"].pop(0)
     request.values["destination"] = request.values["gateway"] = gateway
-    if in_uri:
+    if in_uri and IS_KAMAILIO:  # it also replaces the parameters
+        request.uri = gateway.uri.replace(user=request.uri.user)
+    elif in_uri:
         request.change_uri(host=gateway.uri.host, port=gateway.uri.port)
     return True
 
@@ -235,6 +237,12 @@ async def relay_with_routes(request: sipherd.Request) -> None:
         values["failure"] = outer  # A result refers to its request; a cycle is never freed.
 
 
+def failure(request: sipherd.Request) -> Any:
+    """Return the response that a failure_route handles; the relay's result if none arrived."""
+    result = request.values["failure"]
+    return result.response or result  # the result has 500 in place of a 503
+
+
 def set_dialog_timeout(request: sipherd.Request, seconds: int) -> None:
     """Limit the duration of the call; 0 changes nothing."""
     if seconds > 0 and request.dialog:
@@ -298,22 +306,22 @@ def nat_test(message: sipherd.Snapshot, source: sipherd.Address | None, tests: i
     """nat_uac_test(): True if any of the tests, numbered as in Kamailio, finds NAT."""
     if source is None:
         return False
+    if (tests & 16 and (message.via_port or 5060) != source.port) or (
+        tests & 2 and message.via_host != source.host
+    ):
+        return True
     private = ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "192.0.0.0/29")
-    sent_by = re.search(r"\s(\[.*?\]|[^\s:;,]+)(?:\s*:\s*([0-9]+))?", message.headers["Via"])
-    via_host, via_port = sent_by.groups() if sent_by else ("", "")
-    contact = name_addr(message.headers.get("Contact", ""), "uri") or ""
-    host, port = uri_part(contact, "host"), uri_part(contact, "port")
+    contact = message.contact_uri
+    host, port = (contact.host, contact.port) if contact else ("", None)
     media = re.findall(r"(?m)^c=IN IP4 ([0-9.]+)", message.text) if tests & 8 else []
     return bool(
-        (tests & 16 and int(via_port or 5060) != source.port)
-        or (tests & 2 and via_host.strip("[]").lower() != source.host)
-        or (tests & 1 and host and is_within(host, *private))
-        or (tests & 4 and is_within(via_host, *private))
-        or any(is_within(each, *private) for each in media)
+        (tests & 1 and is_within(host, *private))
+        or (tests & 4 and is_within(message.via_host, *private))
+        or (media and any(is_within(each, *private) for each in media))
         or (tests & 32 and is_within(source.host, *private))
         or (tests & 64 and source.transport in ("ws", "wss"))
-        or (tests & 128 and host and int(port or 5060) != source.port)
-        or (tests & 1024 and host and host.strip("[]").lower() != source.host)
+        or (tests & 128 and host and (port or 5060) != source.port)
+        or (tests & 1024 and host and host != source.host)
     )
 
 

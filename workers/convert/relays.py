@@ -62,6 +62,7 @@ from workers.convert.scope import (
 from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
 
 _FAILURE_RESPONSE_CODE: Final = 'request.values["failure"]'
+_FAILURE_STATUS_CODE: Final = "failure(request).status"
 # The key in `request.values` that holds the armed route of each type.
 _ARMED_ROUTE_KEYS: Final = {
     "failure_route": "on_failure",
@@ -103,7 +104,7 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     armed = {kind: _enter_armed_routes(scope, kind) for kind in _ARMED_ROUTE_KEYS}
     _report_differences(scope, armed["failure_route"])
     has_routes = armed["failure_route"] or armed["branch_route"]
-    if has_routes and call.name == "forward":
+    if any(armed.values()) and call.name == "forward":
         scope.add_report_note(
             "forward() was stateless, but here the armed routes run", SEVERITY_ROUTING
         )
@@ -346,8 +347,8 @@ def _convert_response_test(scope: TranslationScope, call: Call) -> PythonExpress
     if context not in (REPLY_CONTEXT, FAILURE_CONTEXT):
         return reject_call(scope, call, "there is no response at this point")
     if name == "t_check_status":
-        owner = "reply" if context == REPLY_CONTEXT else _FAILURE_RESPONSE_CODE
-        return build_status_test(scope, f"{owner}.status", argument_text(scope, call))
+        status = "reply.status" if context == REPLY_CONTEXT else _FAILURE_STATUS_CODE
+        return build_status_test(scope, status, argument_text(scope, call))
     if context == REPLY_CONTEXT:
         return TRUE if name in ("t_any_replied", "t_branch_replied") else FALSE
     if name.endswith("timeout"):
@@ -374,7 +375,7 @@ def _read_response(scope: TranslationScope, variable: ParsedVariable) -> PythonE
     if scope.function.context != FAILURE_CONTEXT:
         return scope.report_unsupported(f"${variable.base}", "there is no response at this point")
     if is_status:
-        return PythonExpression(f"{_FAILURE_RESPONSE_CODE}.status", INT)
+        return PythonExpression(_FAILURE_STATUS_CODE, INT)
     return PythonExpression(f'getattr({_FAILURE_RESPONSE_CODE}.response, "reason", None)', OPTIONAL)
 
 

@@ -25,7 +25,12 @@ from workers.convert.code import (
     logical_and,
     str_literal,
 )
-from workers.convert.flow_state import FACT_AUTH_REJECTED, FACT_REPLY_HEADERS_ADDED, FACT_UNHANDLED
+from workers.convert.flow_state import (
+    FACT_AUTH_REJECTED,
+    FACT_RELAYED,
+    FACT_REPLY_HEADERS_ADDED,
+    FACT_UNHANDLED,
+)
 from workers.convert.grammar import Call, format_expression
 from workers.convert.identity import report_rejected_request
 from workers.convert.layout import IfNode, LineNode
@@ -60,6 +65,9 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.add_facts(removed=[FACT_AUTH_REJECTED])
         if not scope.path.kinds_with_fact(FACT_UNHANDLED):
             return TRUE
+    if scope.function.context == REQUEST_CONTEXT and scope.path.kinds_with_fact(FACT_RELAYED):
+        text = "a response after the relay cancels it; the original let it continue"
+        scope.add_report_note(text, SEVERITY_ROUTING)
     given = [status.text]
     text = argument_text(scope, call, 1)
     reason = as_str(translate_format_string(scope, text))
@@ -109,6 +117,8 @@ def _convert_append_to_reply(scope: TranslationScope, call: Call) -> PythonExpre
 def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpression:
     if scope.function.context != REPLY_CONTEXT:
         return reject_call(scope, call, "only an on_reply handler can change a response")
+    if "503" in " ".join(map(format_expression, scope.enclosing_tests)):
+        scope.add_report_note("a 503 becomes 500 without running a reply route", SEVERITY_ROUTING)
     status = as_int(translate_argument(scope, call.arguments[0])).text
     scope.emit_line(f"reply.change_status({status}, {text_argument(scope, call, 1).text})")
     return TRUE
@@ -128,8 +138,12 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.add_report_note(text, SEVERITY_ROUTING)
     if is_single := flags.endswith(("4", "5")):
         scope.constants["[registrar] max_contacts"] = "1"
-    if is_single or "f" in flags:
+    if is_single or re.search("force-|^[^-]*f[^-]*$", flags):
         scope.constants["[registrar] when_full"] = '"replace"'
+    if IS_KAMAILIO_KEY not in scope.constants:
+        modes = enumerate(("off", "lazy", "strict"))
+        mode = next((each for at, each in modes if re.search(f"p{at}|path-{each}", flags)), "none")
+        scope.constants["[registrar] path_mode"] = f'"{mode}"'
     if scope.path.kinds_with_fact(FACT_REPLY_HEADERS_ADDED):
         scope.add_report_note(
             "save() responds without the headers from append_to_reply()", SEVERITY_ROUTING

@@ -148,6 +148,7 @@ routing.py | policy
     auth_db.user_column auth_db.domain_column auth_db.load_credentials dialog.send_bye
     dialplan.attrs_pvar dispatcher.attrs_avp tm.disable_6xx_block
     drouting.gw_attrs_avp drouting.gw_id_avp uri.use_domain uri_db.use_domain speeddial.use_domain
+    dispatcher.xavp_dst=_dsdst_
     auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain
 sipherd does the same | nothing
     auto_aliases=0 dns_use_search_list=1 check_via=0 enable_sctp=0 sip_warning=0 force_rport=1
@@ -157,7 +158,8 @@ sipherd does the same | nothing
     tm.failure_reply_mode=3 tm.onreply_avp_mode=1 tm.auto_100trying=1
     tm.auto_inv_100=1 tm.remap_503_500=1 tm.ruri_matching=1 tm.via1_matching=1 tm.T1_timer=500
     tm.T2_timer=4000 tm.retr_timer1=500 tm.retr_timer2=4000
-    rr.enable_double_rr=1 rr.add_username=0 registrar.gruu_enabled=0 registrar.method_filtering=1
+    rr.enable_double_rr=1 rr.add_username=0 registrar.case_sensitive=1
+    registrar.gruu_enabled=0 registrar.method_filtering=1
     registrar.min_expires_mode=0 usrloc.matching_mode=0 usrloc.desc_time_order=0 path.use_received=1
     acc.early_media=0 acc.report_ack=0 acc.report_cancels=0 acc.detect_direction=0 acc.cdr_enable=0
     acc.cdr_log_enable=0 nathelper.ping_nated_only=1 nathelper.sipping_method=OPTIONS
@@ -180,6 +182,7 @@ tunes the old server's processes, memory, caches or database access | nothing
     *.version_table *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
     cachedb_local.cache_table_size cachedb_local.cache_clean_period uac_registrant.timer_interval
     tm.reparse_on_dns_failover dns rev_dns proto_*.*_max_msg_chunks dialog.db_fetch_rows
+    tls_threads_mode dialog.ka_timer
     dispatcher.ds_timer_mode uac.reg_timer_interval dispatcher.ds_hash_* auto_scaling_cycle
     rest_client.max_async_transfers rest_client.connect_poll_interval http_client.keep_connections
     dialog.wait_ack auth.force_stateless_reply tls.tls_force_run tls.ssl_*_buffers tls.session_cache
@@ -249,7 +252,7 @@ sipherd has its own rules for this | missing comfort
     rtpengine.rtpengine_retr rest_client.connection_timeout tm.auto_inv_100 tm.auto_100trying
     tm.cancel_b_method tm.ruri_matching tm.via1_matching websocket.cors_mode dialog.detect_spirals
     topology_hiding.force_dialog uac.force_dialog uac.reg_retry_interval drouting.persistent_state
-    nathelper.nortpproxy_str acc.cdr_start_on_confirmed
+    dispatcher.ds_latency_estimator_alpha nathelper.nortpproxy_str acc.cdr_start_on_confirmed
 sipherd always compares the alias's domain | missing comfort
     alias_db.use_domain
 sipherd writes one CDR per call: see docs/billing.md | missing records

@@ -8,9 +8,8 @@ from typing import Final
 
 from workers.convert import destinations, dialogs, messages, relays
 from workers.convert.assignments import translate_assignment
-from workers.convert.called_routes import translate_route_call
+from workers.convert.called_routes import read_route_parameter, translate_route_call
 from workers.convert.code import (
-    ANY,
     BOOL,
     COMPARISON_PRECEDENCE,
     FALSE,
@@ -96,7 +95,7 @@ _READERS: Final = {
     **destinations.READERS,
     **relays.READERS,
     **dict.fromkeys(("rc", "retcode", "?"), read_return_code),
-    "param": lambda scope, named: scope.read_variable(f"param_{named.argument}", ANY),
+    "param": read_route_parameter,
 }
 _ASSIGNERS: Final = (
     destinations.ASSIGNERS | dialogs.ASSIGNERS | messages.ASSIGNERS | relays.ASSIGNERS

@@ -24,10 +24,10 @@ __all__ = [
     "dialog_variable", "encode", "equals", "escape", "field_at", "fill", "from_base64",
     "gateway_field", "ha1_password", "if_null", "index_of", "is_within", "item", "joined",
     "json_field", "matches", "name_addr", "non_null", "number_of", "param_value", "params_of",
-    "plus", "push_avp", "python_regex", "quotient", "remainder", "set_dialog_variable", "set_entry",
-    "set_var", "set_xavp", "sql_number", "substitute", "substring", "text_of", "to_int",
-    "transform", "transport_suffix", "uri_param", "uri_part", "var", "worker_variables", "xavp",
-    "xavp_rows",
+    "parse_network", "plus", "push_avp", "python_regex", "quotient", "remainder",
+    "set_dialog_variable", "set_entry", "set_var", "set_xavp", "sql_number", "substitute",
+    "substring", "text_of", "to_int", "transform", "transport_suffix", "uri_param", "uri_part",
+    "var", "worker_variables", "xavp", "xavp_rows",
 ]
 # fmt: on
 
@@ -211,7 +211,9 @@ def create_dialog(request: sipherd.Request, flags: str = "") -> bool:
 def dialog_state(request: sipherd.Request) -> int | None:
     """$DLG_status."""
     states = ["trying", "early", "answered", "confirmed", "terminated"]
-    return states.index(request.dialog.state) + 1 if request.dialog else None
+    if request.dialog is None:
+        return None
+    return states.index("terminated" if request.method == "BYE" else request.dialog.state) + 1
 
 
 def set_entry(table: sipherd.Table, key: str, value: Any, seconds: int | None = None) -> None:
@@ -393,6 +395,7 @@ def python_regex(pattern: str) -> str:
     return made
 
 
+@functools.lru_cache(256)
 def matches(text: str | None, pattern: str) -> bool:
     """The operator =~, which ignores case. Null and an invalid pattern never match."""
     if text and text.endswith("\n"):  # Python's $ would also match before it
@@ -411,13 +414,20 @@ def substitute(text: str, pattern: str, replacement: str, count: int = 1) -> str
     return replace(lambda at: at[0] and at.expand(replacement), text, count) if is_valid else None
 
 
+@functools.lru_cache(1024)
 def is_within(address: str, *networks: str) -> bool:
     """Return True if the text is an IP address in one of the networks."""
     try:
         found = ipaddress.ip_address(address.strip("[]"))
-        return any(found in ipaddress.ip_network(each.strip(), strict=False) for each in networks)
+        return any(found in parse_network(each) for each in networks)
     except ValueError:
         return False
+
+
+@functools.lru_cache(256)
+def parse_network(text: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
+    """Return the network in a text such as "10.0.0.0/8"; raise ValueError if there is none."""
+    return ipaddress.ip_network(text.strip(), strict=False)
 
 
 # -- SQL and JSON ---------------------------------------------------------------------------------

@@ -67,7 +67,7 @@ decode(MESSAGE.body) or None | {OPTIONAL} | rb
 len(MESSAGE.body) | {INT} | bs
 to_int(MESSAGE.headers.get("Content-Length")) | {OPTIONAL_INT} | cl
 MESSAGE.text | {STR} | mb
-len(encode(MESSAGE.text)) | {INT} | ml msg:len
+len(encode(MESSAGE.text)) | {INT} | ml msg:len msg(len)
 MESSAGE.headers.get("User-Agent") | {OPTIONAL} | ua
 MESSAGE.headers.get("Contact") | {OPTIONAL} | ct
 MESSAGE.headers.get("Content-Type") | {OPTIONAL} | cT
