@@ -225,6 +225,14 @@ class RequestFields(Server):
         return self._request.is_for_us
 
     @property
+    def refused_by(self) -> str:
+        """Why the server has rejected the request, as in the CDR field `refused_by`; else "".
+
+        After `authorize` it is "password", "other user" or "database", and "" for a mere challenge.
+        """
+        return decode_text(self._request.refuser or b"")
+
+    @property
     def is_emergency(self) -> bool:
         """True for an emergency call by `[routing] emergency`, to which no limit applies."""
         return self._request.is_emergency
