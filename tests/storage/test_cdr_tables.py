@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import os
 from datetime import datetime
 from pathlib import Path
@@ -16,7 +17,8 @@ from loadtests.phones.phone import Phone
 from tests.storage.calling import POLICY, SETTINGS, Call
 from tests.storage.conftest import MakeNode, Rows, Sides, only_on
 from tests.support.workers.child_fixtures import without_root_privileges
-from workers.storage.cdr_tables import CdrFilePosition, CdrTableWriter, read_next_cdrs
+from workers.storage.cdr_reader import CdrFilePosition, CdrFileReader
+from workers.storage.cdr_tables import CdrTableWriter
 from workers.storage.setup import create_tables
 
 TABLES = 'cdr_file = "{folder}/calls.jsonl"\ncdr_tables = true\n'
@@ -112,16 +114,33 @@ def test_many_invalid_lines_do_not_block_later_cdrs(url, engine, rows, make_node
 def test_read_position_follows_rotated_and_truncated_files(tmp_path: Path) -> None:
     file = tmp_path / "cdr"
     old, new = tmp_path / "cdr.1", tmp_path / "cdr"
-    assert read_next_cdrs(file, None) == ([], None)
+    assert CdrFileReader(file).read_after(None) == ([], None)
     old.write_text('{"did": "a"}\nno\n7\n{ }\n{"did": "b"}\n{"did": "half')
-    found, place = read_next_cdrs(file, None)
+    found, place = CdrFileReader(file).read_after(None)
     assert ([each["did"] for each in found], place) == (["a", "b"], CdrFilePosition("a", 35))
-    assert read_next_cdrs(file, place) == ([], place)
+    assert CdrFileReader(file).read_after(place) == ([], place)
     (tmp_path / "cdr.2.gz").write_bytes(b"\x1f\x8b")
     new.write_text('{"did": "half"}\n')
-    found, place = read_next_cdrs(file, place)
+    found, place = CdrFileReader(file).read_after(place)
     assert ([each["did"] for each in found], place) == (["half"], CdrFilePosition("half", 16))
-    assert read_next_cdrs(file, CdrFilePosition("gone", 99))[1] == CdrFilePosition("a", 35)
+    assert CdrFileReader(file).read_after(CdrFilePosition("gone", 99))[1] == CdrFilePosition(
+        "a", 35
+    )
+
+
+def test_reader_continues_in_a_file_that_was_compressed_meanwhile(tmp_path: Path) -> None:
+    lines = [b'{"did": "%d"}\n' % number for number in range(1_300)]
+    reader = CdrFileReader(tmp_path / "cdr")
+    reader.path.write_bytes(b"".join(lines[:2]))
+    found, position = reader.read_after(None)
+    reader.path.unlink()
+    (tmp_path / "cdr.2.gz").write_bytes(gzip.compress(b"".join(lines[:-1])))
+    os.utime(tmp_path / "cdr.2.gz", (1, 1))
+    (tmp_path / "cdr.1").write_bytes(lines[-1])
+    for _ in range(5):
+        batch, position = reader.read_after(position)
+        found += batch
+    assert [each["did"] for each in found] == [str(number) for number in range(1_300)]
 
 
 def test_new_database_starts_with_recent_cdr_files(tmp_path: Path) -> None:
@@ -129,7 +148,7 @@ def test_new_database_starts_with_recent_cdr_files(tmp_path: Path) -> None:
         (tmp_path / f"cdr.{number}").write_text(f'{{"did": "{number}"}}\n')
         # logrotate numbering: higher is older
         os.utime(tmp_path / f"cdr.{number}", (9 - number, 9 - number))
-    found, _ = read_next_cdrs(tmp_path / "cdr", None)
+    found, _ = CdrFileReader(tmp_path / "cdr").read_after(None)
     assert [each["did"] for each in found] == ["2"]
 
 
@@ -146,6 +165,6 @@ def test_unrelated_files_neither_block_nor_duplicate_cdrs(tmp_path, monkeypatch)
     place, calls = None, ""
     for _ in range(5):
         with without_root_privileges():
-            found, place = read_next_cdrs(Path("cdr"), place)
+            found, place = CdrFileReader(Path("cdr")).read_after(place)
         calls += "".join(each["did"] for each in found)
     assert calls == "abcde"

@@ -11,89 +11,26 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import orjson
 from sqlalchemy import Column, Connection, Engine, MetaData, Table, delete, insert, inspect, select
 
 from proxy.constants import reason_phrase
-from proxy.dialog.supersession import CdrFields, parse_cdr_line
+from proxy.dialog.supersession import CdrFields
 from proxy.storage import schema
 from workers.runtime.child import ChildProcessContext
 from workers.storage.cdr_index import CdrRow, select_new_rows
+from workers.storage.cdr_reader import CdrFilePosition, CdrFileReader
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.database_clock import DatabaseClock
-from workers.system.rotated_files import list_recent_rotated_files
 
-CDRS_PER_TRANSACTION: Final = 500  # CDR lines per transaction
-BLOCK_BYTES: Final = 1 << 20
 POLL_INTERVAL_S: Final = 1.0
 REJECTED_RETRY_S: Final = 30.0  # delay before retrying a database that rejected the rows
 # added to the node id for the row that stores `first_call_end_ms`
 SECOND_ROW_ID_OFFSET: Final = 1 << 30
 _progress_columns: Final = schema.accounted.c
-
-
-class CdrFilePosition(NamedTuple):
-    """The point in the CDR files up to which a database has received the CDRs.
-
-    The file is identified by the dialog ID of its first call, and the point by a byte offset.
-    """
-
-    first_dialog_id: str
-    position: int
-    # end time of that call; identifies older files once this one is deleted
-    first_call_end_ms: int = 0
-
-
-def read_next_cdrs(
-    path: Path, start_position: CdrFilePosition | None
-) -> tuple[list[CdrFields], CdrFilePosition | None]:
-    """Read the next batch of CDRs after a position. Return them with the new position."""
-    files = _list_cdr_files(path)
-    names = [top.first_dialog_id for top, _ in files]
-    start = (
-        names.index(start_position.first_dialog_id)
-        if start_position and start_position.first_dialog_id in names
-        else 0
-    )
-    for top, file in files[start:]:
-        if (
-            start_position
-            and top.first_call_end_ms < start_position.first_call_end_ms
-            and file != path
-        ):
-            continue
-        position = (
-            start_position.position
-            if start_position and start_position.first_dialog_id == top.first_dialog_id
-            else 0
-        )
-        with file.open("rb") as opened:
-            opened.seek(position)
-            lines = opened.read(BLOCK_BYTES).split(b"\n")[:-1][:CDRS_PER_TRANSACTION]
-        if lines:
-            start_position = top._replace(position=position + sum(map(len, lines)) + len(lines))
-            return [detail for line in lines if (detail := parse_cdr_line(line))], start_position
-    return [], start_position
-
-
-def _list_cdr_files(path: Path) -> list[tuple[CdrFilePosition, Path]]:
-    """List the current and the recently rotated CDR files, oldest first.
-
-    Each entry is the position of the file's first CDR and its path. A copy of a file is listed
-    right after its original, because otherwise the reader would loop back to it.
-    """
-    found: dict[CdrFilePosition, list[Path]] = {}
-    for file in list_recent_rotated_files(path):
-        if file.is_file():
-            with file.open("rb") as opened:
-                first = parse_cdr_line(opened.readline())
-            if first:
-                top = CdrFilePosition(str(first["did"]), 0, round(first.get("end", 0) * 1_000))
-                found.setdefault(top, []).append(file)
-    return [(top, file) for top, alike in found.items() for file in alike]
 
 
 def _cdr_to_row(
@@ -134,6 +71,15 @@ def _cdr_to_row(
     return row
 
 
+def _file_state(path: Path) -> tuple[int, int, int]:
+    """Return a value that changes when a CDR is appended or the file is rotated.
+
+    After a rotation the file is missing until the next CDR, but the rotated one may be unfinished.
+    """
+    status = (path if path.exists() else path.parent).stat()
+    return status.st_ino, status.st_size, status.st_mtime_ns
+
+
 class CdrTableWriter:
     """Copies new lines of the CDR file to every SQL database."""
 
@@ -142,8 +88,9 @@ class CdrTableWriter:
         dialog = child.config.dialog
         self._path = dialog.cdr_file if dialog.cdr_tables else None
         self._next_poll_at = dict.fromkeys(databases, 0.0)
-        # the file's inode and size when each database last caught up
-        self._caught_up_at: dict[Database, tuple[int, int]] = {}
+        self._readers = {each: CdrFileReader(self._path) for each in databases if self._path}
+        # the `_file_state` when each database last caught up
+        self._caught_up_at: dict[Database, tuple[int, int, int]] = {}
         # by database and table name: a description of the columns, and the table built from it
         self._tables: dict[tuple[Engine, str], tuple[str, Table]] = {}
         self.failures: dict[Database, str] = {}  # why a database has not taken the latest CDRs
@@ -159,8 +106,8 @@ class CdrTableWriter:
                 continue
             self._next_poll_at[database] = now + POLL_INTERVAL_S
             try:
-                file = self._path.stat()
-                if self._caught_up_at.get(database) == (file.st_ino, file.st_size):
+                state = _file_state(self._path)
+                if self._caught_up_at.get(database) == state:
                     continue
                 if not database.is_writable():
                     continue
@@ -170,7 +117,7 @@ class CdrTableWriter:
                     self._next_poll_at[database] = now
                     more = True
                 else:
-                    self._caught_up_at[database] = (file.st_ino, file.st_size)
+                    self._caught_up_at[database] = state
             except SqlStatementRejected as error:
                 self._next_poll_at[database] = now + REJECTED_RETRY_S
                 self.failures[database] = str(error)
@@ -188,13 +135,15 @@ class CdrTableWriter:
 
         Return False if there was nothing to write.
         """
+        copy_batch = partial(self._copy_batch, self._readers[database])
         try:
-            return database.run_in_transaction(self._copy_batch)
+            return database.run_in_transaction(copy_batch)
         except SqlStatementRejected:
-            return database.run_in_transaction(partial(self._copy_batch, ascii_only=True))
+            return database.run_in_transaction(partial(copy_batch, ascii_only=True))
 
-    def _copy_batch(self, connection: Connection, ascii_only: bool = False) -> bool:
-        assert self._path is not None
+    def _copy_batch(
+        self, reader: CdrFileReader, connection: Connection, ascii_only: bool = False
+    ) -> bool:
         node = self._child.config.node.id
         schema.accounted.create(connection, checkfirst=True)
         ours = _progress_columns.id.in_((node, node + SECOND_ROW_ID_OFFSET))
@@ -206,7 +155,7 @@ class CdrTableWriter:
         notes = connection.execute(query).all()
         first_ms = notes[1].position if len(notes) > 1 else 0  # earlier versions wrote only one row
         noted = CdrFilePosition(notes[0].first, notes[0].position, first_ms) if notes else None
-        details, place = read_next_cdrs(self._path, noted)
+        details, place = reader.read_after(noted)
         if place is None or place == noted:  # foreign lines also advance the position
             return False
         for table, rows in self._rows_by_table(connection, details, ascii_only):

@@ -1,0 +1,130 @@
+"""Follows the CDR file across rotations, also into copies that logrotate has compressed."""
+
+from __future__ import annotations
+
+import gzip
+import zlib
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from io import BufferedIOBase
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from proxy.dialog.supersession import CdrFields, parse_cdr_line
+from workers.system.rotated_files import list_recent_rotated_files
+
+CDRS_PER_TRANSACTION: Final = 500
+MAX_LINE_BYTES: Final = 1 << 20
+DAMAGED_GZIP_ERRORS: Final = (EOFError, gzip.BadGzipFile, zlib.error)
+
+
+class CdrFilePosition(NamedTuple):
+    """The point in the CDR files up to which a database has received the CDRs.
+
+    The file is identified by the dialog ID of its first call, and the point by a byte offset.
+    """
+
+    first_dialog_id: str
+    position: int
+    # end time of that call; identifies older files once this one is deleted
+    first_call_end_ms: int = 0
+
+
+class CdrFileReader:
+    """Reads the CDR file and its recently rotated copies in batches."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        # Stays open between batches, because seeking in it decompresses it from its start.
+        self._archive: tuple[CdrFilePosition, BufferedIOBase] | None = None
+
+    def read_after(
+        self, start: CdrFilePosition | None
+    ) -> tuple[list[CdrFields], CdrFilePosition | None]:
+        """Return the next batch of CDRs after a position, and the new position.
+
+        Without a position, compressed files are left out. Raises OSError if the files are being
+        rotated; try again then.
+        """
+        with ExitStack() as stack:
+            files = self._open_files(stack, start is not None)
+            ids = [top.first_dialog_id for top, _, _ in files]
+            first = (
+                ids.index(start.first_dialog_id) if start and start.first_dialog_id in ids else 0
+            )
+            for top, path, file in files[first:]:
+                if start and top.first_call_end_ms < start.first_call_end_ms and path != self.path:
+                    continue
+                is_begun = start is not None and start.first_dialog_id == top.first_dialog_id
+                position = start.position if start and is_begun else 0
+                source = self._open_archive(top, path) if _is_compressed(path) else file
+                if lines := list(_read_lines(source, position)):
+                    end = top._replace(position=position + sum(map(len, lines)))
+                    self._close_archive_unless(source)
+                    return [cdr for line in lines if (cdr := parse_cdr_line(line))], end
+        self._close_archive_unless(None)
+        return [], start
+
+    def _open_files(
+        self, stack: ExitStack, includes_compressed: bool
+    ) -> list[tuple[CdrFilePosition, Path, BufferedIOBase]]:
+        """Open the files that have a CDR, oldest first, each with the position of its start.
+
+        A copy of a file comes right after its original, because otherwise the reader would loop
+        back to it.
+        """
+        paths = self._list_files()
+        found: dict[CdrFilePosition, list[tuple[Path, BufferedIOBase]]] = {}
+        for path, _ in paths:
+            if includes_compressed or not _is_compressed(path):
+                file = stack.enter_context(_open(path))
+                if top := _start_position(file):
+                    found.setdefault(top, []).append((path, file))
+        if paths != self._list_files():  # a file may have been missed
+            raise OSError("the CDR files are being rotated")
+        return [(top, *each) for top, copies in found.items() for each in copies]
+
+    def _list_files(self) -> list[tuple[Path, int]]:
+        paths = list_recent_rotated_files(self.path)
+        return [(path, path.stat().st_ino) for path in paths if path.is_file()]
+
+    def _open_archive(self, top: CdrFilePosition, path: Path) -> BufferedIOBase:
+        if self._archive is None or self._archive[0] != top:
+            self._close_archive_unless(None)
+            self._archive = top, _open(path)
+            if _start_position(self._archive[1]) != top:
+                self._close_archive_unless(None)
+                raise OSError("the CDR files are being rotated")
+        return self._archive[1]
+
+    def _close_archive_unless(self, in_use: BufferedIOBase | None) -> None:
+        if self._archive is not None and self._archive[1] is not in_use:
+            self._archive[1].close()
+            self._archive = None
+
+
+def _is_compressed(path: Path) -> bool:
+    return path.suffix == ".gz"
+
+
+def _open(path: Path) -> BufferedIOBase:
+    return gzip.GzipFile(path, "rb") if _is_compressed(path) else path.open("rb")
+
+
+def _start_position(file: BufferedIOBase) -> CdrFilePosition | None:
+    """Return the position of a file's start; None if its first line is not a CDR."""
+    first = parse_cdr_line(next(_read_lines(file, 0), b""))
+    if not first:
+        return None
+    return CdrFilePosition(str(first["did"]), 0, round(first.get("end", 0) * 1_000))
+
+
+def _read_lines(file: BufferedIOBase, position: int) -> Iterator[bytes]:
+    """Yield a batch of complete lines, up to the end of the file or of its readable part."""
+    with suppress(*DAMAGED_GZIP_ERRORS):
+        file.seek(position)
+        for _ in range(CDRS_PER_TRANSACTION):
+            line = file.readline(MAX_LINE_BYTES)
+            if not line.endswith(b"\n"):
+                return
+            yield line
