@@ -1,16 +1,9 @@
 cimport cython
 from proxy.core.cseq cimport response_with_cseq
 from proxy.core.hooks cimport DialogObserver, Feature, get_topology_filter
-from proxy.dialog.route_set cimport has_contact_uri, remote_target
 from proxy.registrar.lookup cimport Target
-from proxy.core.branch cimport (
-    Branch,
-    BranchOwner,
-    group_by_q,
-    address_after_rebinding,
-    responder_nat_address,
-)
-from proxy.core.signing.flow_token cimport contact_with_address, callee_token_edits
+from proxy.core.branch cimport Branch, group_by_q
+from proxy.core.response_context cimport ResponseContext
 from proxy.core.next_hop.flows cimport current_phone_address
 from proxy.core.pending cimport round_timeout
 from proxy.core.privacy cimport has_privacy_header
@@ -26,9 +19,9 @@ from proxy.transaction.layer cimport Transaction, TransactionLayer, TransactionU
 cdef Relay RELEASED_RELAY
 cdef bytes REASON_COMPLETED_ELSEWHERE, REASON_REJECTED
 cdef int MAX_BRANCHES, CALLING, CANCEL_TIMEOUT, CONTACT, DROP_REPLIES, FINAL, FLOW_FAILED
-cdef int FWD_REPLIES, FWD_REQUESTS, MAX_RESOLVED_TARGETS, LOCATING, MAX_FORWARDS, PROCEEDING
+cdef int FWD_REQUESTS, MAX_RESOLVED_TARGETS, LOCATING, MAX_FORWARDS, PROCEEDING
 cdef int RESPONSE_TIMEOUT
-cdef int TM_LOCAL_REPLIES, TM_RELAYED_REPLIES, TM_UAC_TRANSACTIONS, TRANSACTIONS_REFUSED
+cdef int TM_UAC_TRANSACTIONS, TRANSACTIONS_REFUSED
 cdef bytes EMPTY_BYTES
 
 cdef class ForkOwner(TransactionUser):
@@ -36,21 +29,14 @@ cdef class ForkOwner(TransactionUser):
     cpdef on_fork_succeeded(self, Fork context, double now)
     cpdef on_peer_takeover(self)
 
-cdef class Fork(BranchOwner):
-    cdef public int discarded_branch_count
-    cdef readonly Transaction server
-    cdef public list branches
+cdef class Fork(ResponseContext):
     cdef public bytes cancel_reason
-    cdef readonly bint invite
-    cdef readonly bint is_in_dialog
-    cdef public DialogObserver calls
     cdef public ForkOwner user
     cdef public list untried_groups
     cdef public int breadth_divisor
     cdef public int open_branches
     cdef public double response_timeout
     cdef public bint continues_after_6xx
-    cdef public bint hides_topology
     cdef init_fork(self, ForkOwner user, WorkerContext worker, Relay relay, Transaction server)
     @cython.locals(groups=list)
     cpdef start(self, list targets, double now)
@@ -69,7 +55,7 @@ cdef class Fork(BranchOwner):
                    datagram=bytes, attempt=int, denied=int, call="unsigned int")
     cpdef send_branch(self, Branch branch, double now)
     cdef bint _try_tcp_first(self, Branch branch, Address address, double now) except *
-    @cython.locals(status=int, client=Transaction)
+    @cython.locals(status=int, client=Transaction, calls=DialogObserver)
     cpdef on_branch_response(self, Branch branch, Message message, double now)
     cpdef on_unusable_response(self, Branch branch, Message message, object error, double now)
     cpdef on_provisional(self, Branch branch, int status, Message message, double now)
@@ -86,15 +72,16 @@ cdef class Fork(BranchOwner):
     cpdef forward_best_response(self, double now)
     cpdef cancel(self, bytes reason, double now)
     cpdef end_with_status(self, int status, double now)
-    @cython.locals(calls=DialogObserver, heard=list, one=Branch)
+    @cython.locals(calls=DialogObserver, responding=list, one=Branch)
     cdef bint _end_if_handled_elsewhere(self, double now) except *
     @cython.locals(one=Branch)
     cdef list _unresponsive_branches(self)
     @cython.locals(branch=Branch, user=ForkOwner)
     cpdef end_without_response(self, int status, double now)
-    @cython.locals(branch=Branch)
     cpdef time_out_open_branches(self, double now)
-    @cython.locals(follows=bint, client=Transaction, successor=Branch)
+    @cython.locals(branch=Branch)
+    cpdef expire_open_branches(self, double now, bint awaits_487)
+    @cython.locals(has_next_address=bint, client=Transaction, successor=Branch)
     cpdef on_response_timeout(self, Branch branch, double now)
     cdef _expire_branch(self, Branch branch, double now)
     cdef start_response_timer(self, Branch branch, double seconds, double now)
@@ -106,30 +93,15 @@ cdef class Fork(BranchOwner):
     @cython.locals(user=ForkOwner)
     cpdef on_no_open_branches(self, double now)
     cpdef abandon_branch(self, Branch branch, double now)
-    @cython.locals(branch=Branch, unheard=bint, told=bytes)
+    @cython.locals(branch=Branch, is_any_pending=bint, cancel=bytes)
     cpdef _cancel_open_branches(self, double now)
     cpdef on_timer_c(self, Branch branch, double now)
-    @cython.locals(client=Transaction, asked=Message, address=Address)
+    @cython.locals(client=Transaction, invite=Message, address=Address)
     cpdef _cancel_branch(self, Branch branch, double now)
     @cython.locals(times=int, target=Target, earlier=Target, other=Branch)
     cpdef int count_earlier_attempts(self, Branch branch) except -1
     @cython.locals(relay=Relay)
     cpdef on_slow_response(self, double now)
-    @cython.locals(target=Target, reached=bytes, contact=bytes, route=bytes)
-    cpdef record_callee_address(self, Message message, Branch branch, Transaction client)
-    @cython.locals(datagram=bytes, sent=bint)
-    cpdef _forward_response(self, int status, Message message, Branch branch, double now)
-    @cython.locals(message=Message, datagram=bytes)
-    cpdef _send_failure(self, Branch best_branch, double now)
-    @cython.locals(branch=Branch)
-    cpdef free_failure_responses(self)
-    @cython.locals(branches=list, branch=Branch)
-    cpdef Branch best_failed_branch(self, int first_index=*)
-    @cython.locals(chosen=Branch)
-    cpdef int best_failure_status(self, int first_index=*) except -1
-    cpdef int _local_status(self, int status) except -1
-    @cython.locals(layer=TransactionLayer, datagram=bytes, key=bytes, way=int)
+    @cython.locals(layer=TransactionLayer, datagram=bytes, key=bytes, listener=int)
     cpdef _send_cancel(
         self, Transaction client, Message request, Address address, object owner, double now)
-    @cython.locals(relay=Relay)
-    cpdef _send_local_failure(self, int status, double now)

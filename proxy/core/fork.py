@@ -1,4 +1,4 @@
-"""The response context of a forwarded request (RFC 3261 §16.7): its branches and responses.
+"""The fork of a forwarded request: starts its branches and follows them (RFC 3261 §16.6, §16.7).
 
 Targets with equal q are forked in parallel, and groups of descending q serially. Every 1xx and 2xx
 is forwarded upstream at once. The best failure is forwarded when all branches are final and the
@@ -13,12 +13,7 @@ from proxy.constants import reason_phrase
 from proxy.core.branch import (
     FLOW_FAILED,
     Branch,
-    BranchOwner,
-    address_after_rebinding,
-    best_response_index,
     group_by_q,
-    merge_challenge_headers,
-    responder_nat_address,
 )
 from proxy.core.branch_states import (
     CALLING,
@@ -30,24 +25,20 @@ from proxy.core.branch_states import (
 )
 from proxy.core.context import WorkerContext
 from proxy.core.cseq import outgoing_cseq, response_with_cseq
-from proxy.core.hooks import DialogObserver, get_topology_filter
+from proxy.core.hooks import get_topology_filter
 from proxy.core.loop_detection import spiral_count
 from proxy.core.next_hop.flows import current_phone_address
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.pending import round_timeout
 from proxy.core.privacy import has_privacy_header, identity_removal_edits
 from proxy.core.relay import Relay
-from proxy.core.signing.flow_token import callee_token_edits, contact_with_address
+from proxy.core.response_context import ResponseContext
 from proxy.core.targets import check_destination_allowed
-from proxy.dialog.route_set import has_contact_uri, remote_target
 from proxy.errors import BadMessage, LocateError
 from proxy.limits.bounds import MAX_BRANCHES, MAX_RESOLVED_TARGETS
 from proxy.limits.counters import (
     DROP_REPLIES,
-    FWD_REPLIES,
     FWD_REQUESTS,
-    TM_LOCAL_REPLIES,
-    TM_RELAYED_REPLIES,
     TM_UAC_TRANSACTIONS,
     TRANSACTIONS_REFUSED,
 )
@@ -76,9 +67,7 @@ class ForkOwner(TransactionUser):
     """Interface of the owner of a fork, which is notified of the fork's outcome."""
 
     def on_all_branches_failed(self, context: Fork, now: float) -> None:
-        """Handle the failure of all branches; `Fork.forward_best_response` has not been called
-        yet.
-        """
+        """Handle the failure of all branches; no final response has been forwarded yet."""
 
     def on_fork_succeeded(self, context: Fork, now: float) -> None:
         """Handle the success of the fork, after its first 2xx was forwarded."""
@@ -87,7 +76,7 @@ class ForkOwner(TransactionUser):
         """Handle the takeover of the request by another node."""
 
 
-class Fork(BranchOwner):
+class Fork(ResponseContext):
     """All branches of one forwarded request, and the server transaction for their responses."""
 
     def init_fork(
@@ -97,7 +86,7 @@ class Fork(BranchOwner):
         self.worker = worker
         self.relay = relay
         self.server = server
-        self.branches: list[Branch] = []
+        self.branches = []
         self.final_status = 0
         self.cancelled = False
         self.cancel_reason = b""  # Reason header lines for our CANCELs (RFC 3326)
@@ -105,7 +94,7 @@ class Fork(BranchOwner):
         self.invite = relay.invite
         self.is_in_dialog = len(relay.message.to_tag) > 0  # True for an in-dialog request
         self.dialog_key = self.dialog_id = EMPTY_BYTES
-        self.calls: DialogObserver | None = None  # set if the dialog is tracked
+        self.calls = None  # set if the dialog is tracked
         self.response_rewriter = None
         self.user: ForkOwner | None = user
         # untried groups of equal q, the best last
@@ -310,10 +299,10 @@ class Fork(BranchOwner):
         """
         large_requests = self.worker.large_requests
         assert large_requests is not None
-        way = large_requests.tcp_address(self.relay.message, branch.target, address, now)
-        if way is None:
+        tcp_address = large_requests.tcp_address(self.relay.message, branch.target, address, now)
+        if tcp_address is None:
             return False
-        branch.addresses = (way, *(branch.addresses or (address,)))
+        branch.addresses = (tcp_address, *(branch.addresses or (address,)))
         branch.address = None
         self.send_branch(branch, now)
         return True
@@ -347,7 +336,12 @@ class Fork(BranchOwner):
         elif branch.state != FINAL:
             if status == 503 and self._try_next_address(branch, now):
                 return
-            self.close_branch(branch, status, message, now)
+            calls = self.calls
+            if status == 487 and calls is not None and calls.on_request_terminated(self, branch):
+                self._report_branch_ended(branch, message)
+                self.close_branch(branch, 408, None, now)
+            else:
+                self.close_branch(branch, status, message, now)
 
     def on_unusable_response(
         self, branch: Branch, message: Message, error: BadMessage, now: float
@@ -503,51 +497,6 @@ class Fork(BranchOwner):
                 trying = get_topology_filter(self.worker).rewrite_local_response(relay, trying)
             self.server.send_response(100, trying, now)
 
-    def record_callee_address(self, message: Message, branch: Branch, client: Transaction) -> None:
-        """Record the address that a callee's response really came from, for NAT traversal.
-
-        The header edits that pass this address on to the caller are prepared too.
-        """
-        target = branch.target
-        reached = responder_nat_address(message, target, client.address)
-        if not reached and self.is_in_dialog and self.calls is None:
-            reached = address_after_rebinding(message, target, client.address)
-        branch.responder_address = reached
-        if not reached or (target.received and has_contact_uri(message, target.uri)):
-            return  # its Contact is reachable, or the caller already has the address
-        contact = remote_target(message)
-        if not self.is_in_dialog:
-            route = self.worker.identity.record_route_prefix(client.listener, target.our_name)
-            branch.edits = callee_token_edits(self.worker.signer, route, message, contact, reached)
-        elif self.calls is None and contact:
-            branch.edits = (
-                (message.first_header_index(CONTACT), contact_with_address(contact, reached)),
-            )
-
-    def _forward_response(
-        self, status: int, message: Message | None, branch: Branch, now: float
-    ) -> None:
-        """Forward a branch's response upstream without our Via (§16.7 steps 3 and 9)."""
-        datagram = branch.datagram
-        branch.datagram = b""
-        if self.response_rewriter is not None and message is not None:
-            datagram = self.response_rewriter.rewrite_response(
-                message, branch.target, b"", branch.edits
-            )
-            if not datagram:
-                return
-        if self.hides_topology and message is not None:
-            dialog = None if self.relay is None else self.relay.dialog
-            datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, dialog)
-        if status >= 200:
-            self.final_status = status
-        sent = self.server.send_response(status, datagram, now)
-        if not sent and 200 <= status < 300:
-            # §16.7 step 5: a 2xx to an INVITE is forwarded even after another final response
-            self.worker.layer.send_stateless(datagram, self.server.address, self.server.listener)
-        self.worker.counters.add(FWD_REPLIES, 1)
-        self.worker.counters.add(TM_RELAYED_REPLIES, 1)
-
     def forward_best_response(self, now: float) -> None:
         """Forward the best failure response upstream after all branches have failed."""
         self.user = None
@@ -558,96 +507,6 @@ class Fork(BranchOwner):
                 self.calls.on_fork_failed(self, chosen)
             self.free_failure_responses()
         self.response_rewriter = None
-
-    def _send_failure(self, best_branch: Branch, now: float) -> None:
-        """Forward the failure response of the branch `best_branch` to the caller (§16.7 steps 6 to
-        9).
-
-        A response is generated locally instead if the branch has none, or has one that must not be
-        forwarded, such as 503.
-        """
-        message = best_branch.response
-        if message is None or message.status == 503 or (message.status == 408 and not self.invite):
-            # a downstream 503 must not be forwarded (§16.7 step 6)
-            self._send_local_failure(self._local_status(best_branch.status), now)
-            return
-        counted = self.branches[self.discarded_branch_count :]
-        others = [one.response for one in counted if one.response is not None]
-        challenges = merge_challenge_headers(message, others) if len(others) > 1 else b""
-        if not challenges:
-            self._forward_response(message.status, message, best_branch, now)
-            return
-        self.final_status = message.status
-        if self.response_rewriter is not None:
-            datagram = self.response_rewriter.rewrite_response(
-                message, best_branch.target, challenges, best_branch.edits
-            )
-        else:
-            datagram = build_forwarded_response(message, best_branch.edits, challenges)
-        if self.hides_topology:
-            datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, None)
-        self.server.send_response(message.status, datagram, now)
-        self.worker.counters.add(FWD_REPLIES, 1)
-        self.worker.counters.add(TM_RELAYED_REPLIES, 1)
-
-    def free_failure_responses(self) -> None:
-        """Free the stored failure responses, because timer C keeps branches for minutes."""
-        for branch in self.branches:
-            branch.response = None
-            branch.datagram = branch.failure_response = EMPTY_BYTES
-
-    def best_failed_branch(self, first_index: int = 0) -> Branch:
-        """Return the branch with the best failure response; prefer 487 if the caller cancelled.
-
-        If the policy has called `relay()` again, `first_index` is the index of the first branch of
-        that attempt. Earlier branches are considered only if the attempt has none.
-        """
-        first_index = max(first_index, self.discarded_branch_count)
-        branches = (
-            self.branches[first_index:] if 0 < first_index < len(self.branches) else self.branches
-        )
-        if len(branches) == 1:
-            return branches[0]
-        if self.cancelled:
-            for branch in branches:
-                if branch.status == 487:
-                    return branch
-        return branches[best_response_index([one.status for one in branches])]
-
-    def best_failure_status(self, first_index: int = 0) -> int:
-        """Return the status code of the best failure response, which would go upstream.
-
-        Only the branches from index `first_index` on are considered, if there are any.
-        """
-        chosen = self.best_failed_branch(first_index)
-        if chosen.response is None or chosen.status == 503:
-            return self._local_status(chosen.status)
-        return chosen.status
-
-    def _local_status(self, status: int) -> int:
-        """Map a locally generated failure status to the status that is sent upstream."""
-        if self.cancelled:
-            return 487
-        if status == FLOW_FAILED:  # a registrar that routes via our Path must get the 430
-            return FLOW_FAILED if b";phone=" in self.relay.tokens else 480
-        return 500 if status == 503 else status
-
-    def _send_local_failure(self, status: int, now: float) -> None:
-        """Send a locally generated failure response upstream."""
-        self.final_status = status
-        if status == 408 and not self.invite:
-            # RFC 4320 §4.2: it would arrive too late and cause a storm of 408s
-            self.worker.layer.abandon_transaction(self.server)
-            return
-        relay = self.relay
-        tag = self.worker.signer.local_to_tag(relay.message)
-        datagram = build_response(
-            relay.message, status, reason_phrase(status), tag, b"", b"", relay.top_via, False
-        )
-        if relay.hiding is not None:
-            datagram = get_topology_filter(self.worker).rewrite_local_response(relay, datagram)
-        self.server.send_response(status, datagram, now)
-        self.worker.counters.add(TM_LOCAL_REPLIES, 1)
 
     # -- cancelling -------------------------------------------------------------------------
 
@@ -666,8 +525,7 @@ class Fork(BranchOwner):
         self._cancel_open_branches(now)
 
     def end_with_status(self, status: int, now: float) -> None:
-        """Cancel all branches and end the fork, because the request got its final response
-        elsewhere.
+        """Cancel all branches and end the fork, because the request has had its final response.
 
         `status` is the code of that response, which the policy may have sent, for example.
         """
@@ -727,14 +585,14 @@ class Fork(BranchOwner):
         calls = self.calls
         if calls is None or self.final_status or self.cancelled:
             return False
-        heard = [
+        responding = [
             one
             for one in self.branches
             if (one.has_provisional and one.state != FINAL)
             or (one.status >= 600 and not self.continues_after_6xx)
         ]
         if not calls.is_handled_elsewhere(
-            self.relay, len(heard) > 0, self._unresponsive_branches()
+            self.relay, len(responding) > 0, self._unresponsive_branches()
         ):
             return False
         self.end_without_response(200, now)
@@ -756,8 +614,7 @@ class Fork(BranchOwner):
         ]
 
     def end_without_response(self, status: int, now: float) -> None:
-        """End the fork without responding to the caller, because another anycast node handles the
-        call.
+        """End the fork without a response, because another anycast node handles the call.
 
         That node also keeps the dialog record.
         """
@@ -773,12 +630,23 @@ class Fork(BranchOwner):
             user.on_peer_takeover()
 
     def time_out_open_branches(self, now: float) -> None:
-        """Give up all open branches because the policy's timeout has expired."""
-        if self.final_status or self._end_if_handled_elsewhere(now):
+        """Handle the expiry of the policy's timeout."""
+        if self.final_status or (self.calls is not None and self.calls.delay_ring_timeout(self)):
             return
+        if not self._end_if_handled_elsewhere(now):
+            self.expire_open_branches(now, False)
+
+    def expire_open_branches(self, now: float, awaits_487: bool) -> None:
+        """Give up all open branches with 408, and cancel those of an INVITE.
+
+        With `awaits_487`, a branch that has had a provisional response is only cancelled. It stays
+        open until its final response.
+        """
         self.untried_groups = None
         for branch in list(self.branches):
-            if branch.state != FINAL and not branch.is_expired:
+            if awaits_487 and branch.state == PROCEEDING:
+                self._cancel_branch(branch, now)
+            elif branch.state != FINAL and not branch.is_expired:
                 self._expire_branch(branch, now)
         if self.open_branches == 0:
             self.on_no_open_branches(now)
@@ -791,9 +659,9 @@ class Fork(BranchOwner):
         if self.final_status or self._end_if_handled_elsewhere(now):
             return
         is_wanted = not branch.is_abandoned  # no CANCEL or 6xx has arrived meanwhile
-        follows = branch.state == CALLING and branch.attempt + 1 < len(branch.addresses)
+        has_next_address = branch.state == CALLING and branch.attempt + 1 < len(branch.addresses)
         self._expire_branch(branch, now)
-        if is_wanted and follows:
+        if is_wanted and has_next_address:
             client = branch.client
             if client is not None and not self.invite:
                 branch.state = FINAL
@@ -833,15 +701,15 @@ class Fork(BranchOwner):
         (step 5).
         """
         if self.invite:
-            unheard = False
+            is_any_pending = False
             for branch in list(self.branches):
                 if branch.state != FINAL:
                     self._cancel_branch(branch, now)
-                    unheard = unheard or branch.cancel_pending
+                    is_any_pending = is_any_pending or branch.cancel_pending
             # another node may have received the 1xx
-            if unheard and self.worker.send_to_anycast_peers is not None:
-                told = build_cancel(self.relay.message, MAX_FORWARDS, self.cancel_reason)
-                self.worker.send_to_anycast_peers(told)
+            if is_any_pending and self.worker.send_to_anycast_peers is not None:
+                cancel = build_cancel(self.relay.message, MAX_FORWARDS, self.cancel_reason)
+                self.worker.send_to_anycast_peers(cancel)
         else:
             for branch in self.branches:
                 branch.is_abandoned = True
@@ -866,12 +734,12 @@ class Fork(BranchOwner):
         if client is None or (branch.state != PROCEEDING and not client.address.flow):
             return
         try:
-            asked = parse(client.datagram)
-            address = current_phone_address(self.worker, asked, client.address)
+            invite = parse(client.datagram)
+            address = current_phone_address(self.worker, invite, client.address)
             if address is None:  # the phone's connection is gone
                 self.abandon_branch(branch, now)
             elif branch.state == PROCEEDING:
-                self._send_cancel(client, asked, address, branch, now)
+                self._send_cancel(client, invite, address, branch, now)
         except BadMessage:  # the request that was sent exceeds our own parser limits
             self.abandon_branch(branch, now)
 
@@ -886,13 +754,13 @@ class Fork(BranchOwner):
         key = client.key
         if layer.find_client_transaction(key, "CANCEL") is None:
             datagram = build_cancel(request, MAX_FORWARDS, self.cancel_reason)
-            way = self.worker.identity.find_compatible_listener(address, client.listener)
+            listener = self.worker.identity.find_compatible_listener(address, client.listener)
             layer.send_request(
                 key,
                 "CANCEL",
                 datagram,
                 address,
-                way,
+                listener,
                 NULL_TRANSACTION_USER,
                 now,
                 client.call_id_hash,

@@ -20,8 +20,8 @@ cdef int CONTACT, DROP_REPLIES, DROP_REQUESTS, FWD_REPLIES, FWD_REQUESTS, MAX_BR
 cdef int OWN_TAG_BYTES, RECORD_ROUTE, ROUTE, SL_RECEIVED_ACKS, STATELESS_REQUESTS
 cdef int STATELESS_RESPONSES, VIA
 
-@cython.locals(calls=DialogObserver, top=Via, below=Via, address=Address, towards=int, vias=list,
-               received=bytes)
+@cython.locals(calls=DialogObserver, top=Via, below=Via, address=Address, out_listener=int,
+               vias=list, received=bytes)
 cpdef handle_unmatched_response(WorkerContext worker, Message message, Address source, int listener)
 @cython.locals(calls=DialogObserver)
 cpdef _forward_stateless_response(WorkerContext worker, Address address, int out_listener,
@@ -37,7 +37,7 @@ cdef bint _is_abandoned_branch(WorkerContext worker, Message response) except *
 cdef tuple _responder_nat_edits(
     WorkerContext worker, Message response, Address source, int listener
 )
-@cython.locals(relay=Relay, calls=DialogObserver, target=Target, address=Address, way=int,
+@cython.locals(relay=Relay, calls=DialogObserver, target=Target, address=Address, out_listener=int,
                branch=bytes)
 cpdef bint forward_ack_fast(
     WorkerContext worker, Message ack, Address source, int listener
@@ -50,6 +50,7 @@ cpdef list _stateless_targets(ProxyRequest request)
 @cython.locals(worker=WorkerContext, host=bytes, phones=list, phone=Target, where=bytes)
 cpdef bint _is_from_registered_host(ProxyRequest request) except *
 @cython.locals(address=Address)
-cpdef _send_to_target(ProxyRequest request, Target target, int breadth)
+cpdef _send_to_target(ProxyRequest request, Target target, int breadth, int challenges)
 @cython.locals(worker=WorkerContext, relay=Relay, listener=int, branch=bytes)
-cpdef _send_to_address(ProxyRequest request, Target target, Address address, int breadth)
+cpdef _send_to_address(ProxyRequest request, Target target, Address address, int breadth,
+                       int challenges)

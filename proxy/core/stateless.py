@@ -14,12 +14,12 @@ import cython
 
 from proxy.constants import OWN_TAG_BYTES
 from proxy.core.context import WorkerContext
-from proxy.core.cseq import MAX_CSEQ_SHIFT, response_with_cseq
-from proxy.core.hooks import get_topology_filter
+from proxy.core.cseq import MAX_CSEQ_SHIFT, increase_cseq, response_with_cseq
+from proxy.core.hooks import DialogObserver, get_topology_filter
 from proxy.core.next_hop.flows import filter_reachable_targets, response_destination
 from proxy.core.next_hop.locate import NextHopResult
 from proxy.core.next_hop.route_names import pop_cached_local_routes
-from proxy.core.privacy import identity_removal_edits
+from proxy.core.privacy import identity_removal_edits, is_trusted
 from proxy.core.proxy_request import ProxyRequest, make_request
 from proxy.core.relay import Relay
 from proxy.core.signing.flow_token import callee_token_edits, contact_with_address
@@ -27,6 +27,7 @@ from proxy.core.targets import check_destination_allowed, reachable_targets, tar
 from proxy.dialog.nat import real_address_for_contact
 from proxy.dialog.route_set import remote_target
 from proxy.errors import LocateError
+from proxy.limits.bounds import MAX_RESOLVED_TARGETS
 from proxy.limits.counters import (
     DROP_REPLIES,
     DROP_REQUESTS,
@@ -89,21 +90,21 @@ def handle_unmatched_response(
         if calls is not None:
             message = calls.restore_response(message)
             # With topology hiding, the ACK for a 2xx could not be routed without the record.
-            is_usable = message.status >= 300 or not is_hidden
-            if is_usable and message.cseq_method == "INVITE" and calls.may_miss_calls():
+            is_usable = message.cseq_method == "INVITE" and (message.status >= 300 or not is_hidden)
+            if (is_usable or message.cseq_method == "CANCEL") and calls.may_miss_calls():
                 message = _with_signed_cseq(worker, message, below.branch, origin)
         if address is not None and worker.signer.verify_via_branch(
             message.branch, below.branch, origin, message
         ):
             if calls is not None and calls.resume_call(message, received, source, listener):
                 return
-            towards = worker.identity.find_listener_with_route(address, listener)
-            if towards >= 0 and not _is_abandoned_branch(worker, message):
-                go_on = partial(
-                    _forward_stateless_response, worker, address, towards, source, listener
+            out_listener = worker.identity.find_listener_with_route(address, listener)
+            if out_listener >= 0 and not _is_abandoned_branch(worker, message):
+                resume = partial(
+                    _forward_stateless_response, worker, address, out_listener, source, listener
                 )
-                if not _is_delayed(worker, message, go_on, address):
-                    go_on(message)
+                if not _is_delayed(worker, message, resume, address):
+                    resume(message)
                 return
     elif len(vias) == 1 and calls is not None and calls.on_unmatched_response(message):
         return
@@ -218,15 +219,17 @@ def forward_ack_fast(worker: WorkerContext, ack: Message, source: Address, liste
         return True
     target = target_for_request_uri(relay)
     address = relay.get_cached_target_address(target)
-    way = -1 if address is None else relay.select_listener(target, address)
-    if address is None or way < 0:
+    out_listener = -1 if address is None else relay.select_listener(target, address)
+    if address is None or out_listener < 0:
         return False
     if check_destination_allowed(relay, target, address, False):
         return True
     relay.top_via_with_received()
     branch = relay.make_via_branch(target, 0)
     worker.layer.send_stateless(
-        relay.build_branch_request(target, branch, way, relay.max_breadth()), address, way
+        relay.build_branch_request(target, branch, out_listener, relay.max_breadth()),
+        address,
+        out_listener,
     )
     worker.counters.add(STATELESS_REQUESTS, 1)
     worker.counters.add(FWD_REQUESTS, 1)
@@ -247,8 +250,8 @@ def handle_unmatched_ack(request: ProxyRequest, rewrites_caller: bool) -> None:
     if len(tag) == OWN_TAG_BYTES and tag == worker.signer.local_to_tag(request.message):
         worker.counters.add(SL_RECEIVED_ACKS, 1)  # for our own stateless rejection
         return
-    go_on = partial(_forward_rewritten_ack, request, rewrites_caller)
-    if not _is_delayed(worker, request.message, go_on, None):
+    resume = partial(_forward_rewritten_ack, request, rewrites_caller)
+    if not _is_delayed(worker, request.message, resume, None):
         _forward_ack(request, rewrites_caller)
 
 
@@ -294,13 +297,28 @@ def forward_stateless_request(request: ProxyRequest, rewrites_caller: bool) -> b
         request.relaying.anonymize_from()
     # RFC 5393 §5.3: bindings that point at each other must not multiply an ACK
     breadth = request.relaying.max_breadth() // len(targets) if targets else 0
-    if breadth < 1 or not request.passes_loop_checks():
+    is_forwarded = breadth > 0 and request.passes_loop_checks()
+    if is_forwarded:
+        for target in targets:
+            _send_to_target(request, target, breadth, 0)
+    else:
         request.worker.counters.add(DROP_REQUESTS, 1)
-        # Without a 481, the caller retransmits its CANCEL until the call's record may be here.
-        return request.method == "CANCEL" and calls is not None and calls.may_miss_calls()
-    for target in targets:
-        _send_to_target(request, target, breadth)
-    return True
+    if request.method != "CANCEL" or calls is None or not calls.may_miss_calls():
+        return is_forwarded
+    _cancel_guessed_branches(request, calls)
+    return True  # without a 481, the caller retransmits until the call's record may be here
+
+
+def _cancel_guessed_branches(cancel: ProxyRequest, calls: DialogObserver) -> None:
+    """Send an initial INVITE's CANCEL wherever an unreachable peer may have sent the INVITE.
+
+    Only a registered phone or a trusted host can cause that.
+    """
+    if cancel.in_dialog or not cancel.is_for_us or not cancel.passes_loop_checks():
+        return
+    if is_trusted(cancel.worker, cancel.source) or _is_from_registered_host(cancel):
+        for target, challenges in calls.guess_cancelled_branches(cancel.relaying):
+            _send_to_target(cancel, target, 1, challenges)
 
 
 def _stateless_targets(request: ProxyRequest) -> list[Target]:
@@ -333,20 +351,25 @@ def _is_from_registered_host(request: ProxyRequest) -> bool:
     return False
 
 
-def _send_to_target(request: ProxyRequest, target: Target, breadth: int) -> None:
-    """Forward an ACK or CANCEL to one target, resolving a host name first."""
+def _send_to_target(request: ProxyRequest, target: Target, breadth: int, challenges: int) -> None:
+    """Forward an ACK or CANCEL to one target, resolving a host name first.
+
+    `challenges` is how often the INVITE was sent again with credentials and a higher CSeq.
+    """
     try:
         address = request.relaying.resolve_target(
-            target, PendingStatelessSend(request, target, breadth)
+            target, PendingStatelessSend(request, target, breadth, challenges)
         )
     except LocateError:
         request.worker.counters.add(DROP_REQUESTS, 1)
         return
     if address is not None:
-        _send_to_address(request, target, address, breadth)
+        _send_to_address(request, target, address, breadth, challenges)
 
 
-def _send_to_address(request: ProxyRequest, target: Target, address: Address, breadth: int) -> None:
+def _send_to_address(
+    request: ProxyRequest, target: Target, address: Address, breadth: int, challenges: int
+) -> None:
     """Send an ACK or CANCEL statelessly to a resolved address (RFC 3261 §16.11).
 
     It gets the same Via branch as its INVITE, so that the next hop can match the two.
@@ -358,10 +381,14 @@ def _send_to_address(request: ProxyRequest, target: Target, address: Address, br
         worker.counters.add(DROP_REQUESTS, 1)
         return
     relay.top_via_with_received()
-    branch = relay.make_via_branch(target, 0)
+    branch = relay.make_via_branch(target, MAX_RESOLVED_TARGETS * challenges)
+    if challenges:
+        increase_cseq(relay, challenges)
     worker.layer.send_stateless(
         relay.build_branch_request(target, branch, listener, breadth), address, listener
     )
+    if challenges:
+        increase_cseq(relay, 0)
     worker.counters.add(STATELESS_REQUESTS, 1)
     worker.counters.add(FWD_REQUESTS, 1)
 
@@ -369,12 +396,17 @@ def _send_to_address(request: ProxyRequest, target: Target, address: Address, br
 class PendingStatelessSend:
     """An ACK or CANCEL that is waiting for the DNS lookup of its target."""
 
-    def __init__(self, request: ProxyRequest, target: Target, breadth: int) -> None:
+    def __init__(
+        self, request: ProxyRequest, target: Target, breadth: int, challenges: int
+    ) -> None:
         self.request = request
         self.target = target
         self.breadth = breadth
+        self.challenges = challenges
 
     def on_resolved(self, located: NextHopResult) -> None:
         """Send the request to the first resolved address, if any."""
         if located.targets:
-            _send_to_address(self.request, self.target, located.targets[0], self.breadth)
+            _send_to_address(
+                self.request, self.target, located.targets[0], self.breadth, self.challenges
+            )

@@ -1,14 +1,18 @@
 """Messages of a call whose record, or whose answer, is only on another node.
 
-An ACK proves that a call was answered, and a BYE or a failure response that it has ended. A node
-that cannot apply such an *observation* to a record retries for 30 seconds, which covers replication
-lag. If a peer is unreachable, it also stores the observation in the dialog table. From there it is
-replicated, and every node that has the call's record applies it, however late that is.
+An ACK proves that a call was answered, a 2xx tells where the callee is, and a BYE or a failure
+response proves that the call has ended. A node that cannot apply such an *observation* to a record
+retries for 30 seconds, which covers replication lag. If a peer is unreachable, it also stores the
+observation in the dialog table. From there it is replicated, and every node that has the call's
+record applies it, however late that is.
 
 A stored observation has the form of a tombstone, so all other code and earlier versions ignore it.
 Its flags include `OBSERVATION`, and its key is
 
     Call-ID, 0, caller's tag, 0, "!<event> <1 if sent by the caller> <dialog ID> <callee's tag>"
+
+For a 2xx, the fields of `CalleeAddress` follow, each after a space; if that makes the key too long,
+the observation is not stored.
 
 The header holds its time as the creation time, its CSeq, its status as the end code, the INVITE's
 branch hash, and the clock step (clock_steps.py) in the 8 bytes of the timeout and lifetime.
@@ -28,7 +32,7 @@ from proxy.dialog.clock_steps import (
     encode_clock_step,
     read_clock_step,
 )
-from proxy.dialog.decoded import DialogRecord, decode, encode
+from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog, make_dialog
 from proxy.dialog.ended_call import steady_time
 from proxy.dialog.fields import copy_with_extension
@@ -61,14 +65,23 @@ REQUEST_TERMINATED: Final = 487
 _OBSERVATION_KEY_SEPARATOR: Final = b"\0!"
 
 
+class CalleeAddress(NamedTuple):
+    """How to reach a callee, according to its 2xx; the fields are those of `Leg`."""
+
+    destination: bytes
+    real_address: bytes
+    contact: bytes
+    route_set: bytes  # last, because it may contain spaces
+
+
 class Observation(NamedTuple):
     """A SIP message which proves that a call was answered or has ended.
 
-    It is an ACK, the response to a BYE, or the failure response to an INVITE. It is kept until it
+    It is an ACK, the response to a BYE, or the final response to an INVITE. It is kept until it
     can be applied to the call's record, which may be on another node.
     """
 
-    event: int  # `DialogEvent.ACK`, `BYE` or `FAILURE`
+    event: int  # `DialogEvent.ACK`, `BYE`, `SUCCESS` or `FAILURE`
     call_id: bytes
     caller_tag: bytes  # without a `did`, the two tags of a BYE may be in either order
     callee_tag: bytes
@@ -79,11 +92,13 @@ class Observation(NamedTuple):
     cseq: int = 0
     status: int = 0
     branch_hash: int = 0
+    callee: CalleeAddress | None = None  # only for a 2xx, whose `cseq` is the one the callee saw
 
     @property
     def key(self) -> bytes:
         """The key under which the observation is stored."""
         name = b"%d %d %b %b" % (self.event, self.from_caller, self.did, self.callee_tag)
+        name = b" ".join((name, *(self.callee or ())))
         return dialog_key(self.call_id, self.caller_tag) + _OBSERVATION_KEY_SEPARATOR + name
 
 
@@ -97,12 +112,13 @@ def read_observation(key: bytes, payload: bytes) -> Observation | None:
     record, (call, _, name) = decode(key, payload), key.partition(_OBSERVATION_KEY_SEPARATOR)
     try:
         call_id, caller_tag = call.split(b"\0")
-        event, from_caller, did, callee_tag = name.split(b" ", 3)
+        event, from_caller, did, callee_tag, *address = name.split(b" ", 7)
         parties = call_id, caller_tag, callee_tag, from_caller == b"1", did
         time = record.created_ms, decode_clock_step(payload[at.AT_TIMEOUT :])
         details = record.invite_cseq, record.end_code, record.invite_branch_hash
-        return Observation(DialogEvent(int(event)), *parties, *time, *details)
-    except ValueError:
+        callee = CalleeAddress(*address) if address else None
+        return Observation(DialogEvent(int(event)), *parties, *time, *details, callee)
+    except (ValueError, TypeError):
         return None
 
 
@@ -235,7 +251,9 @@ def _record_after_observation(
     """Return a record with an observation applied, or None if nothing changes."""
     if get_u32(payload, at.AT_FLAGS) & at.CDR_STARTED:
         return None
-    if observation.event == DialogEvent.FAILURE:
+    if observation.callee is not None:
+        draft = _record_after_answer(observation, observation.callee, payload)
+    elif observation.event == DialogEvent.FAILURE:
         draft = _record_after_failure(store, observation, payload)
     else:
         draft = _record_after_request(store, observation, payload)
@@ -251,6 +269,42 @@ def _record_after_observation(
                 changed, name, encode_clock_step(observation.clock_step_ms)
             )
     return changed
+
+
+def _record_after_answer(
+    answer: Observation, address: CalleeAddress, payload: bytes
+) -> bytearray | None:
+    """Return a record with the callee's address from a 2xx, and its time if that is earlier."""
+    changed = _with_callee_address(payload, answer, address) or payload
+    leg = find_leg_offset(changed, answer.callee_tag)
+    is_answered = leg >= 0 and get_u64(changed, leg + at.LEG_ANSWERED) > 0
+    if is_answered and _is_observed_before(
+        answer, changed, leg + at.LEG_ANSWERED, ANSWER_STEP_FIELD
+    ):
+        changed = _with_answer_time(changed, leg, answer.time_ms)
+    return None if changed is payload else bytearray(changed)
+
+
+def _with_callee_address(
+    payload: bytes, answer: Observation, address: CalleeAddress
+) -> bytes | None:
+    """Return a live call's record with the callee of a 2xx; None if it knows that callee's address.
+
+    The leg counts as answered only once its ACK is applied.
+    """
+    record = decode(dialog_key(answer.call_id, answer.caller_tag), payload)
+    leg = record.find_callee(answer.callee_tag)
+    if leg is None and len(record.callees) < MAX_DIALOG_LEGS:
+        leg = Leg(answer.callee_tag, state=DialogState.EARLY, caller_cseq=record.invite_cseq)
+        record.callees.append(leg)
+    if leg is None or leg.destination or record.state == DialogState.DELETED:
+        return None
+    leg.destination, leg.real_address, leg.contact, leg.route_set = address
+    leg.socket = leg.socket or record.caller.socket
+    if answer.cseq > record.invite_cseq and not leg.generated_cseq:  # after trunk authentication
+        leg.generated_cseq, leg.offset_base_cseq = answer.cseq, record.invite_cseq
+        leg.previous_cseq_offset = answer.cseq - record.invite_cseq
+    return encode(record)
 
 
 def _record_after_failure(
@@ -354,7 +408,7 @@ def _is_observed_before(
 
 
 def _with_answer_time(payload: bytes, leg: int, time_ms: int) -> bytes:
-    """Return a dialog record with a leg's answer time corrected to the time of its ACK.
+    """Return a dialog record with a leg's answer time corrected to that of its 2xx or ACK.
 
     The old value was taken from a BYE or a retransmitted 2xx.
     """

@@ -58,6 +58,11 @@ class PeerSyncTimes:
         synced_at: int = self._arena.u64(_SYNCED_AT)
         return get_u64(payload, at.AT_CREATED) < synced_at + OUTAGE_DETECTION_MS
 
+    def is_long_outage(self, wall: int) -> bool:
+        """Return True if the last synchronisation is older than at an ordinary failover."""
+        synced_at: int = self._arena.u64(_SYNCED_AT)
+        return synced_at + OUTAGE_DETECTION_MS < wall
+
     def on_foreign_setup(self, wall: int) -> None:
         """Record that a call which only an unreachable peer knows was answered or has failed."""
         self._arena.put_u64(_FOREIGN_SETUP_AT, wall)

@@ -11,21 +11,37 @@ from proxy.sip.message import Message
 
 # UDP retransmissions arrive after 0.5, 1.5, 3.5 and 7.5 seconds (RFC 3261 §17.1.1.2, §17.2.1).
 MAX_WAIT_S: Final = 7.0
-MAX_WAITING: Final = 1_000  # further messages do not wait
+MAX_MESSAGES: Final = 1_000  # further messages are not noted, and do not wait
 TRANSACTION_TIMEOUT_S: Final = 32.0
+
+
+class RecentMessages:
+    """When each of a limited number of messages was first seen, for a transaction's lifetime."""
+
+    def __init__(self) -> None:
+        self._first_seen: dict[int, float] = {}  # by the hash of a message's key, oldest first
+
+    def add(self, key: tuple[bytes, bytes], now: float) -> float | None:
+        """Note a message, and return when it was first seen; None if there is no room for it."""
+        if not self.contains(key, now) and len(self._first_seen) >= MAX_MESSAGES:
+            return None
+        return self._first_seen.setdefault(hash(key), now)
+
+    def contains(self, key: tuple[bytes, bytes], now: float) -> bool:
+        """Return True if a message has been noted and has not expired."""
+        seen = self._first_seen
+        while seen and now - seen[oldest := next(iter(seen))] > TRANSACTION_TIMEOUT_S:
+            del seen[oldest]
+        return hash(key) in seen
 
 
 class RecordWait:
     """The messages that one worker has made to wait."""
 
     def __init__(self) -> None:
-        self._first_seen: dict[int, float] = {}  # by a hash of Call-ID and Via branch, oldest first
+        self._waiting = RecentMessages()
 
     def must_wait(self, message: Message, now: float) -> bool:
         """Return True for a message and its retransmissions until the wait is over."""
-        seen, key = self._first_seen, hash((message.call_id, message.branch))
-        while seen and now - seen[oldest := next(iter(seen))] > TRANSACTION_TIMEOUT_S:
-            del seen[oldest]
-        if key not in seen and len(seen) >= MAX_WAITING:
-            return False
-        return now - seen.setdefault(key, now) < MAX_WAIT_S
+        first_seen = self._waiting.add((message.call_id, message.branch), now)
+        return first_seen is not None and now - first_seen < MAX_WAIT_S

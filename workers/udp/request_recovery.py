@@ -12,9 +12,9 @@ from proxy.features.b2bua.resume import resume_transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.takeover import (
     CallTakeover,
-    VirtualIpWatcher,
     resume_stored_request,
 )
+from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
 from proxy.features.stored_requests.request_store import (
     RequestStore,
     StoredRequest,

@@ -4,18 +4,15 @@ from proxy.features.toll_fraud.protected cimport ProtectedAddresses
 from proxy.core.hooks cimport DialogObserver
 from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.ended_call cimport user_at_host
-from proxy.dialog.nat cimport caller_real_address, real_address_for_contact, sender_real_address
-from proxy.dialog.record cimport (
-    dialog_key, format_dialog_id, read_leg_string, read_dialog_string,
-)
+from proxy.dialog.nat cimport caller_real_address, sender_real_address
+from proxy.dialog.record cimport dialog_key, format_dialog_id
 from proxy.dialog.route_set cimport remote_target
 from proxy.dialog.rules cimport DialogTrackingSettings
 from proxy.dialog.store cimport DialogStore
 from proxy.dialog.transitions cimport storable_sdp
 from proxy.dialog.tracker cimport DialogTracker
-from proxy.dialog.validation cimport recipient_target_and_routes, recipient_contact
-from proxy.registrar.domains cimport Domains
-from proxy.registrar.lookup cimport Target
+from proxy.dialog.validation cimport recipient_target_and_routes
+from proxy.features.dialog_tracking.callee_fields cimport is_external_target, stage_callee_fields
 from proxy.features.dialog_tracking.cseq cimport (
     restore_refer_event_id,
     shift_request_cseq,
@@ -26,7 +23,6 @@ from proxy.core.request cimport ServerRequest
 from proxy.core.branch cimport Branch, BranchOwner
 from proxy.core.header_changes cimport HeaderChanges, contact_set_by_policy
 from proxy.core.privacy cimport has_privacy_header, is_anonymous_uri, withholds_identity
-from proxy.core.reject_reasons cimport route_cdr_fields
 from proxy.core.relay cimport Relay
 from proxy.core.loop_detection cimport first_pass_branch
 from proxy.core.context cimport WorkerContext
@@ -39,7 +35,7 @@ from proxy.transaction.layer cimport Transaction
 
 cdef int END_REASON_FAILED, STATE_UNCONFIRMED, STATE_DELETED
 cdef int AT_ANSWERED, AT_FLAGS, AT_LEGS, AT_OWNER_NODE, AT_STATE
-cdef int FROM, RECORD_ROUTE, TO, VIA, LEG_NOT_REGISTERED, LEG_REAL_ADDRESS, REAL_ADDRESS
+cdef int FROM, TO, LEG_NOT_REGISTERED
 cdef int DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID
 cdef int AUTHENTICATED_FROM, ANONYMOUS_FROM
 cdef int FORWARD_NORMALLY, HAS_BRIDGE_STATE, LEG_STORE_SDP
@@ -60,8 +56,8 @@ cdef class CallTracker(DialogObserver):
     cdef public bint stores_sdp
     @cython.locals(rules=DialogTrackingSettings, dialog=Dialog)
     cdef int before_forward(self, Relay relay) except -1
-    @cython.locals(message=Message, source=Address, outer=Dialog, dialog=Dialog, came_with=bytes,
-                   reached=bytes, listener=Address, account=bytes)
+    @cython.locals(message=Message, source=Address, outer=Dialog, dialog=Dialog, first_branch=bytes,
+                   real_address=bytes, listener=Address, account=bytes)
     cpdef bint create_dialog(self, Relay relay, unsigned int flags, unsigned int lifetime,
                      bytes tag) except *
     @cython.locals(changes=HeaderChanges, dialog=Dialog, contact=bytes, uris=list)
@@ -76,13 +72,14 @@ cdef class CallTracker(DialogObserver):
     cdef on_branches_changed(self, BranchOwner fork)
     @cython.locals(dialog=Dialog, store=DialogStore, found=bytes)
     cdef bint is_handled_elsewhere(self, Relay relay, bint heard, list unheard) except *
-    @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, seen=Address, contact=bytes,
-                   listener=Address, socket=bytes, flags=int)
+    @cython.locals(relay=Relay, client=Transaction, dialog=Dialog, contact=bytes)
     cdef on_response(self, BranchOwner fork, int status, Message message, Branch branch)
-    cdef _record_callee(self, Dialog dialog, Relay relay, Target target, Address callee_address,
-        int flags)
-    cdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)
-    @cython.locals(dialog=Dialog, asking=bytes, asking_reached=bytes)
+    @cython.locals(relay=Relay, client=Transaction, destination=Address, listener=Address,
+                   socket=bytes, flags=int)
+    cdef _on_initial_response(self, Dialog dialog, BranchOwner fork, Branch branch, Message message,
+                              bytes contact)
+    cpdef on_bye_response(self, Dialog dialog, unsigned int cseq, int status)
+    @cython.locals(dialog=Dialog, sender_contact=bytes, sender_address=bytes)
     cdef _apply_target_refresh(self, Relay relay, bytes contact, bytes real_address)
     @cython.locals(found=Dialog)
     cdef Dialog reopen_dialog(self, BranchOwner fork)
@@ -98,21 +95,9 @@ cdef class CallTracker(DialogObserver):
     cpdef on_ack_sent(self, Relay relay)
     cdef Message restore_response(self, Message response)
     cdef bint on_unmatched_response(self, Message response) except -1
-    @cython.locals(status=int, method=str, dialog=Dialog, ours=Address, reached=bytes)
     cpdef on_stateless_response(self, Message response, Address source, int listener)
-    @cython.locals(dialog=Dialog, contact=bytes, reached=bytes)
-    cdef _track_in_dialog_response(self, Message response, Address source)
-    @cython.locals(found=Dialog)
-    cdef Dialog _find_initial_dialog(self, Message response)
     cpdef bint restore_route_from_dialog(self, Relay relay) except *
 
 @cython.locals(uri=bytes)
 cdef int _from_identity_flags(Relay relay) except -1
 cdef bint _has_identity_headers(Message invite) except -1
-@cython.locals(uri=bytes, domains=Domains)
-cdef bint _is_named_by_to(Relay relay, bytes aor) except -1
-cdef bint _is_external_target(Relay relay, Target target) except *
-@cython.locals(hiding_state=bytes)
-cdef bytes _previous_nat_contact(Dialog dialog)
-@cython.locals(tried=list)
-cdef bint _is_route_stored(Dialog dialog, Relay relay, Target target) except -1

@@ -19,7 +19,7 @@ from proxy.core.header_changes import contact_set_by_policy
 from proxy.core.hooks import DialogObserver
 from proxy.core.loop_detection import first_pass_branch
 from proxy.core.privacy import has_privacy_header, is_anonymous_uri, withholds_identity
-from proxy.core.reject_reasons import MAX_FIELD_BYTES, record_branch_failure, route_cdr_fields
+from proxy.core.reject_reasons import record_branch_failure
 from proxy.core.relay import Relay
 from proxy.dialog.deadlines import NEEDS_SDP_FLAGS
 from proxy.dialog.decoded import DialogRecord, decode
@@ -38,22 +38,16 @@ from proxy.dialog.layout import (
     AUTHENTICATED_FROM,
     CALLER_TLS_VERIFIED,
     HAS_BRIDGE_STATE,
-    LEG_HAS_BYE,
-    LEG_LOST,
     LEG_NOT_REGISTERED,
-    LEG_REAL_ADDRESS,
     LEG_STORE_SDP,
-    REAL_ADDRESS,
     SHARING_TAG,
     STORE_CALLER_SDP,
 )
-from proxy.dialog.nat import caller_real_address, real_address_for_contact, sender_real_address
+from proxy.dialog.nat import caller_real_address, sender_real_address
 from proxy.dialog.record import (
     copy_with_dialog_string,
     dialog_key,
     format_dialog_id,
-    read_dialog_string,
-    read_leg_string,
 )
 from proxy.dialog.route_set import remote_target
 from proxy.dialog.states import DialogState, EndReason
@@ -61,11 +55,10 @@ from proxy.dialog.tracker import DialogTracker
 from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.validation import (
     Validity,
-    recipient_contact,
     recipient_target_and_routes,
     validate_in_dialog_request,
 )
-from proxy.errors import BadMessage
+from proxy.features.dialog_tracking.callee_fields import is_external_target, stage_callee_fields
 from proxy.features.dialog_tracking.cseq import (
     raise_cseq_of_unverified_bye,
     record_initial_cseq_shift,
@@ -73,22 +66,27 @@ from proxy.features.dialog_tracking.cseq import (
     restore_response_cseq,
     shift_request_cseq,
 )
+from proxy.features.dialog_tracking.early_legs import (
+    branch_endpoint,
+    end_early_legs,
+    is_ringing_on_peer,
+    mark_legs_lost,
+)
 from proxy.features.dialog_tracking.identity import store_callee_privacy, store_caller_identity
+from proxy.features.dialog_tracking.ring_timeout import on_unrequested_487
 from proxy.features.dialog_tracking.setup_state import (
-    StoredBranch,
     discard_setup_state,
     find_stored_branch,
-    restore_relay_state,
     store_setup_state,
 )
+from proxy.features.dialog_tracking.stateless_responses import track_stateless_response
 from proxy.features.dialog_tracking.unreplicated import (
-    read_cseq_shift_of_response,
+    guess_gateway_branches,
     recover_unreplicated_dialog,
     shift_cseq_without_record,
 )
 from proxy.features.toll_fraud.protected import ProtectedAddresses
 from proxy.features.topology_hiding.glare import reply_locally_if_needed
-from proxy.registrar.lookup import Target
 from proxy.shm.cluster_page import PEERS_IN_SYNC
 from proxy.shm.named_values import encode_pairs
 from proxy.shm.words import put_u32
@@ -98,15 +96,12 @@ from proxy.sip.header_ids import (
     FROM,
     HISTORY_INFO,
     P_ASSERTED_IDENTITY,
-    RECORD_ROUTE,
     REMOTE_PARTY_ID,
     TO,
-    VIA,
 )
-from proxy.sip.headers import parse_name_addr, parse_via
+from proxy.sip.headers import parse_name_addr
 from proxy.sip.message import Message
 from proxy.sip.uri import parse_uri
-from proxy.subscriptions.user_calls import normalize_contact
 
 if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64
@@ -145,9 +140,7 @@ class CallTracker(DialogObserver):
     # -- requests ---------------------------------------------------------------------------------
 
     def on_initial_invite(self, request: Any) -> None:
-        """Restore the stored branches of an INVITE that another worker or node has already
-        forwarded.
-        """
+        """Restore the stored branches of an INVITE that another worker or node has forwarded."""
         if self.takeover is not None:
             invite = request
             message = invite.message
@@ -188,13 +181,13 @@ class CallTracker(DialogObserver):
         message, source = relay.message, relay.source
         if message.via_count > 1:
             # a spiral: the dialog created on the first pass covers this pass too
-            came_with = first_pass_branch(relay)
-            outer = self.tracker.match_invite(message, came_with) if came_with else None
+            first_branch = first_pass_branch(relay)
+            outer = self.tracker.match_invite(message, first_branch) if first_branch else None
             if outer is not None and outer.is_live:
                 relay.did = outer.did
                 return True
         listener: Address = self.worker.identity.listeners[relay.listener]
-        reached = caller_real_address(message, source)
+        real_address = caller_real_address(message, source)
         if source.name and self.protected_addresses.is_trusted_source(source):
             flags |= CALLER_TLS_VERIFIED
         account = relay.account
@@ -206,7 +199,14 @@ class CallTracker(DialogObserver):
         if self.stores_sdp:
             flags |= STORE_CALLER_SDP
         dialog = self.tracker.create(
-            message, listener.uri_target, flags, lifetime, source.uri_target, reached, tag, account
+            message,
+            listener.uri_target,
+            flags,
+            lifetime,
+            source.uri_target,
+            real_address,
+            tag,
+            account,
         )
         if dialog is None:
             return False
@@ -307,6 +307,22 @@ class CallTracker(DialogObserver):
             END_REASON_CANCELLED,
         )
 
+    def delay_ring_timeout(self, fork: Any) -> bool:
+        """Return True if a ring timeout must first be confirmed by the callees, or is void."""
+        return self.takeover is not None and self.takeover.delay_ring_timeout(fork)
+
+    def on_request_terminated(self, fork: Any, branch: Branch) -> bool:
+        """Handle a 487 on an open branch; return True if it stands for the ring timeout."""
+        if fork.cancelled or not self.tracker.store.rules.replicated:
+            return False
+        return on_unrequested_487(fork, branch, self.may_miss_calls())
+
+    def guess_cancelled_branches(self, relay: Relay) -> list[tuple[Any, int]]:
+        """Return where an unreachable peer may have sent the INVITE of an unknown CANCEL."""
+        if not self.may_miss_calls():
+            return []
+        return guess_gateway_branches(self.tracker, self.protected_addresses.gateways, relay)
+
     def may_miss_calls(self) -> bool:
         """Return True while a peer node may have calls that have not been replicated here."""
         return self.tracker.store.peer_state() != PEERS_IN_SYNC
@@ -336,7 +352,7 @@ class CallTracker(DialogObserver):
             return False
         if found[AT_STATE] == STATE_DELETED or get_u16(found, AT_OWNER_NODE) != store.rules.node:
             return True
-        return _is_ringing_on_peer(decode(dialog.key, found), unheard)
+        return is_ringing_on_peer(decode(dialog.key, found), unheard)
 
     def adopt_invite(self, invite: Message) -> None:
         """Take over an INVITE from a crashed worker or node.
@@ -346,7 +362,7 @@ class CallTracker(DialogObserver):
         """
         dialog = self.tracker.match_invite(invite, invite.branch)
         if dialog is not None:
-            dialog.edit_record(_mark_legs_lost)
+            dialog.edit_record(mark_legs_lost)
 
     def on_response(
         self, fork: BranchOwner, status: int, message: Message | None, branch: Branch
@@ -366,32 +382,9 @@ class CallTracker(DialogObserver):
         if dialog.callee_leg_offset >= 0 and message.cseq_method == "BYE":
             self.on_bye_response(dialog, message.cseq, message.status)
             return
-        seen = client.address
         contact = EMPTY_BYTES if fork.response_rewriter is None else fork.response_rewriter.contact
         if dialog.callee_leg_offset < 0:
-            listener: Address = self.worker.identity.listeners[client.listener]
-            socket = listener.uri_target
-            flags = LEG_NOT_REGISTERED if _is_external_target(relay, branch.target) else 0
-            if message.status < 200:
-                dialog.on_provisional(
-                    message, socket, seen.uri_target, contact, branch.responder_address, flags
-                )
-            else:
-                if relay is not None:
-                    self._record_callee(dialog, relay, branch.target, seen, flags)
-                if self.stores_sdp:
-                    flags |= LEG_STORE_SDP
-                discard_setup_state(dialog)
-                dialog.on_answer(
-                    message, socket, seen.uri_target, contact, branch.responder_address, flags
-                )
-                if has_privacy_header(message):
-                    store_callee_privacy(dialog, message)
-            # resent with credentials and a higher CSeq
-            if branch.outgoing_cseq > fork.original_cseq:
-                record_initial_cseq_shift(
-                    dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq
-                )
+            self._on_initial_response(dialog, fork, branch, message, contact)
         if message.status < 200 or relay is None:
             return
         if dialog.callee_leg_offset >= 0:
@@ -407,23 +400,48 @@ class CallTracker(DialogObserver):
         else:
             _store_dialog_sdp(dialog, message.from_tag, message, relay.message)
 
-    def _record_callee(
-        self, dialog: Dialog, relay: Relay, target: Target, callee_address: Address, flags: int
+    def _on_initial_response(
+        self, dialog: Dialog, fork: BranchOwner, branch: Branch, message: Message, contact: bytes
     ) -> None:
-        """Store the CDR fields that say where an answered call went, and which user answered."""
-        if _is_route_stored(dialog, relay, target):
-            return
-        # Billing needs the number also if the caller named the gateway in the Request-URI.
-        if flags or (
-            not target.methods
-            and self.protected_addresses.contains(self.worker.identity, callee_address)
-        ):
-            dialog.pending_extensions = route_cdr_fields(relay, target)
-            if target.methods:  # an earlier branch may have stored one
-                dialog.stage_extension(b"number", EMPTY_BYTES)
-        if target.aor and not _is_named_by_to(relay, target.aor):
-            known = dialog.pending_extensions or {}
-            dialog.pending_extensions = {**known, b"answered_by": target.aor}
+        """Record a 1xx or 2xx to the initial INVITE; `contact` is empty unless it was rewritten."""
+        relay, client = fork.relay, branch.client
+        assert client is not None
+        destination = client.address
+        listener: Address = self.worker.identity.listeners[client.listener]
+        socket = listener.uri_target
+        flags = LEG_NOT_REGISTERED if is_external_target(relay, branch.target) else 0
+        if message.status < 200:
+            dialog.on_provisional(
+                message,
+                socket,
+                destination.uri_target,
+                contact,
+                branch.responder_address,
+                flags,
+            )
+        else:
+            if relay is not None:
+                stage_callee_fields(
+                    dialog, self.protected_addresses, relay, branch.target, destination, flags
+                )
+            if self.stores_sdp:
+                flags |= LEG_STORE_SDP
+            discard_setup_state(dialog)
+            dialog.on_answer(
+                message,
+                socket,
+                destination.uri_target,
+                contact,
+                branch.responder_address,
+                flags,
+            )
+            if has_privacy_header(message):
+                store_callee_privacy(dialog, message)
+        # resent with credentials and a higher CSeq
+        if branch.outgoing_cseq > fork.original_cseq:
+            record_initial_cseq_shift(
+                dialog, message.to_tag, fork.original_cseq, branch.outgoing_cseq
+            )
 
     def on_bye_response(self, dialog: Dialog, cseq: int, status: int) -> None:
         """Handle a BYE's final response, and end the other leg if the call is bridged."""
@@ -438,12 +456,14 @@ class CallTracker(DialogObserver):
         dialog = relay.dialog
         if dialog is None:
             return
-        asking = remote_target(relay.message)
-        asking_reached = sender_real_address(asking, relay.message, relay.source)
-        asking = contact_set_by_policy(relay.changes, self.worker.identity) or asking
-        dialog.on_target_refresh(asking, asking_reached, contact, real_address)
+        sender_contact = remote_target(relay.message)
+        sender_address = sender_real_address(sender_contact, relay.message, relay.source)
+        sender_contact = (
+            contact_set_by_policy(relay.changes, self.worker.identity) or sender_contact
+        )
+        dialog.on_target_refresh(sender_contact, sender_address, contact, real_address)
         if get_u32(dialog.encoded_record, AT_FLAGS) & HAS_BRIDGE_STATE:
-            self.bridges.on_target_refresh(dialog, asking, asking_reached)
+            self.bridges.on_target_refresh(dialog, sender_contact, sender_address)
 
     def on_fork_succeeded(self, fork: BranchOwner) -> None:
         """Keep only the dialog's key and ID in a fork after its first 2xx, which frees memory.
@@ -455,9 +475,7 @@ class CallTracker(DialogObserver):
             fork.dialog_key, fork.dialog_id = dialog.key, dialog.did
 
     def reopen_dialog(self, fork: BranchOwner) -> Dialog | None:
-        """Look up the dialog again when another 2xx to its INVITE arrives; None if its record is
-        gone.
-        """
+        """Return the dialog for a further 2xx to its INVITE; None if its record is gone."""
         found = self.tracker.get_dialog(fork.dialog_key) if fork.dialog_key else None
         if found is None or found.did != fork.dialog_id:
             return None
@@ -496,10 +514,10 @@ class CallTracker(DialogObserver):
         store = dialog.store
         if store.rules.anycast and message is None and not branch.has_provisional:
             found = store.read_record(dialog.key)[0]
-            if found is not None and _is_ringing_on_peer(decode(dialog.key, found), [branch]):
+            if found is not None and is_ringing_on_peer(decode(dialog.key, found), [branch]):
                 return
         tag = EMPTY_BYTES if message is None else message.to_tag
-        phone, now_ms = _branch_endpoint(branch), store.wall_ms
+        phone, now_ms = branch_endpoint(branch), store.wall_ms
         dialog.edit_record(partial(end_early_legs, tag=tag, phone=phone, now_ms=now_ms))
 
     # -- stateless forwarding ---------------------------------------------------------------------
@@ -554,68 +572,8 @@ class CallTracker(DialogObserver):
 
     def on_stateless_response(self, response: Message, source: Address, listener: int) -> None:
         """Update the dialog after forwarding a response to INVITE, UPDATE or BYE statelessly."""
-        status = response.status
-        method = response.cseq_method
-        if status == 100 or method not in ("INVITE", "UPDATE", "BYE"):
-            return
-        dialog = self._find_initial_dialog(response) if method == "INVITE" else None
-        if dialog is None:
-            if method == "INVITE" and status >= 300:
-                self.tracker.on_unknown_failure(response, parse_via(response.values(VIA)[1]).branch)
-            self._track_in_dialog_response(response, source)
-            return
-        ours: Address = self.worker.identity.listeners[listener]
-        reached = real_address_for_contact(remote_target(response), EMPTY_BYTES, source)
-        stored = find_stored_branch(dialog, response.branch)
-        flags = 0 if stored is None or status < 200 else self._record_route(dialog, stored, source)
-        if status >= 300:
-            dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
-            dialog.stage_extension(b"phrase", response.reason[:MAX_FIELD_BYTES])
-            dialog.on_failure(status)
-            return
-        socket, destination = ours.uri_target, source.uri_target
-        if status < 200:
-            dialog.on_provisional(response, socket, destination, EMPTY_BYTES, reached)
-        else:
-            discard_setup_state(dialog)
-            dialog.on_answer(response, socket, destination, EMPTY_BYTES, reached, flags)
-        cseq = response.cseq
-        sent = cseq + read_cseq_shift_of_response(response) if stored is None else stored.cseq
-        if sent > cseq:
-            record_initial_cseq_shift(dialog, response.to_tag, cseq, sent)
-
-    def _record_route(self, dialog: Dialog, branch: StoredBranch, source: Address) -> int:
-        """Store the CDR fields of a branch that another worker sent; return its leg's flags."""
-        relay = restore_relay_state(self.worker, dialog)
-        flags = LEG_NOT_REGISTERED if _is_external_target(relay, branch.target) else 0
-        for target, _ in relay.gateways_tried or ():
-            if target.uri == branch.target.uri and target.received == branch.target.received:
-                branch.target = target
-        self._record_callee(dialog, relay, branch.target, source, flags)
-        return flags
-
-    def _track_in_dialog_response(self, response: Message, source: Address) -> None:
-        """Update the dialog after forwarding a response to an in-dialog request statelessly."""
-        dialog = self.tracker.match_dialog(response)
-        if dialog is None or response.status < 200:
-            return
-        if response.cseq_method == "BYE":
-            self.on_bye_response(dialog, response.cseq, response.status)
-        elif response.status < 300:
-            contact = remote_target(response)
-            reached = real_address_for_contact(contact, _previous_nat_contact(dialog), source)
-            dialog.on_target_refresh(EMPTY_BYTES, EMPTY_BYTES, contact, reached)
-
-    def _find_initial_dialog(self, response: Message) -> Dialog | None:
-        """Return the dialog whose initial INVITE a response belongs to, or None."""
-        below = parse_via(response.values(VIA)[1])
-        found = self.tracker.match_invite(response, below.branch)
-        if found is None:
-            for value in response.values(RECORD_ROUTE):
-                did = parse_uri(parse_name_addr(value).uri).param(b"did")
-                if did and found is None:
-                    found = self.tracker.match_invite(response, EMPTY_BYTES, did)
-        return found
+        if response.status > 100 and response.cseq_method in ("INVITE", "UPDATE", "BYE"):
+            track_stateless_response(self, response, source, listener)
 
     # -- policy functions -------------------------------------------------------------------------
 
@@ -674,99 +632,6 @@ def _has_identity_headers(invite: Message) -> bool:
     if invite.has(P_ASSERTED_IDENTITY) or invite.has(REMOTE_PARTY_ID):
         return True
     return invite.has(DIVERSION) or invite.has(HISTORY_INFO)
-
-
-def _is_named_by_to(relay: Relay, aor: bytes) -> bool:
-    """Return True if a request's To URI names `aor`.
-
-    The dialog record then need not store separately which user answered.
-    """
-    uri = relay.message.to_uri
-    if len(uri) == len(aor) + 4 and uri.endswith(aor):
-        return True
-    domains = relay.worker.registrar.rules.domains
-    try:
-        return domains.aor_key_for_uri(parse_uri(uri)) == aor
-    except BadMessage:
-        return False
-
-
-def _is_route_stored(dialog: Dialog, relay: Relay, target: Target) -> bool:
-    """Return True if the dialog record already has the CDR fields for the call's route to `target`.
-
-    That can only be the case if `target` is the only gateway that was tried.
-    """
-    tried = relay.gateways_tried
-    if tried is None or len(tried) != 1 or tried[0][0] is not target:
-        return False
-    return len(dialog.extension(b"number")) > 0
-
-
-def _is_external_target(relay: Relay | None, target: Target) -> bool:
-    """Return True if a call went to a gateway or was retargeted to an unregistered URI."""
-    if relay is None or relay.gateways_tried is not None:
-        return relay is not None
-    return target.methods == 0 and target.uri != relay.message.request_uri
-
-
-def _previous_nat_contact(dialog: Dialog) -> bytes:
-    """Return the stored Contact of an in-dialog request's recipient if it is behind NAT, else
-    empty.
-    """
-    if dialog.from_caller:
-        hiding_state = read_leg_string(
-            dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS
-        )
-    else:
-        hiding_state = read_dialog_string(dialog.encoded_record, REAL_ADDRESS)
-    return recipient_contact(dialog) if hiding_state else EMPTY_BYTES
-
-
-def _branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
-    """Return a branch's contact and destination address, as stored in a dialog leg."""
-    client = branch.client
-    return normalize_contact(
-        branch.target.uri
-    ), EMPTY_BYTES if client is None else client.address.uri_target
-
-
-def _is_ringing_on_peer(record: DialogRecord, silent_branches: list[Branch]) -> bool:
-    """Return True if one of the branches targets a phone that is ringing via another node."""
-    phones = [_branch_endpoint(branch) for branch in silent_branches]
-    return any(
-        leg.state == DialogState.EARLY
-        and not leg.flags & LEG_LOST
-        and (normalize_contact(leg.contact), leg.destination) in phones
-        for leg in record.callees
-    )
-
-
-def _mark_legs_lost(record: DialogRecord) -> bool:
-    """Mark all callee legs as lost, because the worker that tracked them has crashed."""
-    for leg in record.callees:
-        leg.flags |= LEG_LOST
-    return True
-
-
-def end_early_legs(
-    record: DialogRecord, tag: bytes, phone: tuple[bytes, bytes], now_ms: int
-) -> bool:
-    """End the early dialogs of one callee in a dialog record; return True if there were any.
-
-    The callee is identified by its To `tag`, or by `phone`, a pair of Contact and destination
-    address.
-    """
-    ringing = [leg for leg in record.callees if leg.state == DialogState.EARLY]
-    over = [
-        leg
-        for leg in ringing
-        if leg.tag == tag or (normalize_contact(leg.contact), leg.destination) == phone
-    ]
-    for leg in over:
-        leg.state = DialogState.DELETED
-        if not leg.flags & LEG_HAS_BYE:  # otherwise it was answered through another node
-            leg.ended_at_ms, leg.end_reason = now_ms, END_REASON_FAILED
-    return len(over) > 0
 
 
 def _store_dialog_sdp(

@@ -22,9 +22,11 @@ from proxy.core.cseq import increase_cseq
 from proxy.core.fork import Fork
 from proxy.core.hooks import get_topology_filter
 from proxy.core.privacy import identity_removal_edits
-from proxy.core.request import ServerRequest, default_target
+from proxy.core.request import EARLY_TIMEOUT_MS, ServerRequest, default_target
 from proxy.dialog.dialog import Dialog
+from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.states import DialogState
+from proxy.features.dialog_tracking.ring_timeout import needs_confirmation, ringing_branches
 from proxy.features.dialog_tracking.setup_state import SetupState, StoredBranch, copy_route
 from proxy.registrar.lookup import Target
 from proxy.sip.message import parse
@@ -104,9 +106,7 @@ class CallReplay(TimerOwner):
         self.cancel_reason = reason
 
     def restore_relay(self, targets: list[Target] | None) -> None:
-        """Restore the stored branches of one `relay()` call of the policy, instead of creating new
-        ones.
-        """
+        """Restore the stored branches of one `relay()` call, instead of creating new ones."""
         request, fork = self.request, self.request.context
         assert fork is not None
         if targets is None:
@@ -122,9 +122,7 @@ class CallReplay(TimerOwner):
         self._wait_for_branches(fork, stored[-1].deadline_ms)
 
     def continue_without_policy(self) -> None:
-        """Restore all remaining stored branches, because the rerun policy did not repeat its
-        routing.
-        """
+        """Restore the remaining stored branches, because the policy did not repeat its routing."""
         request, relay = self.request, self.request.relaying
         request.replay = request.coroutine = request.awaited = None
         request.dropped, request.refuser = False, b""
@@ -157,12 +155,35 @@ class CallReplay(TimerOwner):
         if fork.open_branches and deadline_ms and outcome is not None:
             # Whole seconds keep the number of timer queues small.
             left_s = max(round((deadline_ms - worker.wall_ms) / 1_000), MIN_TIMEOUT_S)
+            if (
+                self._confirms_timeout_now(deadline_ms)
+                and len(ringing_branches(fork)) == fork.open_branches
+            ):
+                left_s = CHECK_INTERVAL_S
             outcome.set_timeout(fork, left_s, worker.now)
         fork.deadline_ms = deadline_ms
         if not (request.replay or self.cancel_reason is None or self._waits_for_media()):
             request.cancel(self.cancel_reason, worker.now)
         elif not fork.open_branches:
             fork.on_no_open_branches(worker.now)
+
+    def _confirms_timeout_now(self, deadline_ms: int) -> bool:
+        """Return True if a ring timeout has expired and the callees will be asked to confirm it."""
+        store = self.dialog.store
+        is_due = 0 < deadline_ms <= store.wall_ms + EARLY_TIMEOUT_MS
+        return is_due and needs_confirmation(self.dialog)
+
+    def _may_have_stopped_ringing(self, branch: Branch) -> bool:
+        """Return True if an unreachable peer may have finished a branch that is stored as ringing.
+
+        Its callee would take a retransmitted INVITE for a new call, or repeat a 487 that then looks
+        like the confirmation of a ring timeout.
+        """
+        store = self.dialog.store
+        is_outdated = PeerSyncTimes(store.table).is_long_outage(store.wall_ms)
+        return self._confirms_timeout_now(branch.deadline_ms) or (
+            is_outdated and needs_confirmation(self.dialog)
+        )
 
     def _restore_branch(self, fork: Fork, stored_branch: StoredBranch, target: Target) -> None:
         """Add a stored branch to the fork, as failed or as waiting for responses."""
@@ -203,6 +224,7 @@ class CallReplay(TimerOwner):
         # its callee has forgotten the transaction and would take the INVITE for a new call.
         is_recent = worker.wall_ms - branch.sent_ms < layer.transaction_timeout * 1_000
         may_send = self.may_send_invite and is_recent
+        may_send = may_send and not (is_ringing and self._may_have_stopped_ringing(branch))
         if may_send and not is_ringing:
             branch.state = CALLING
             client = layer.send_request(

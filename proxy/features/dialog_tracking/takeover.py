@@ -5,18 +5,19 @@ starts, when its node becomes active for the call's sharing tag, or when it rece
 the call and has no transaction for it. The former owner drops its fork silently when its node loses
 the virtual IP, or at the latest when a timer makes it read the record.
 
-A branch timeout does not fail the call on a node that may be cut off, or that shares the traffic
-with its peer in a split brain. Such a node drops the fork and replays it once, which retransmits
-the INVITE as a probe. Unless the callee responds that it is still ringing, the call waits for its
-next message or for the end of the network partition.
+While a peer is unreachable, a ring timeout needs the callee's confirmation (ring_timeout.py). Other
+branch timeouts do not fail the call on a node that may be cut off, or that shares the traffic with
+its peer in a split brain. Such a node drops the fork and replays it once, which retransmits the
+INVITE as a probe. Unless the callee responds that it is ringing, the call waits for its next
+message or for the end of the network partition.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from proxy.constants import LOCAL_LISTENER
 from proxy.core.fork import Fork
@@ -36,23 +37,27 @@ from proxy.dialog.layout import (
 )
 from proxy.dialog.observations import apply_observation, is_observation, read_observation
 from proxy.dialog.record import dialog_key, read_dialog_string
-from proxy.dialog.record_wait import RecordWait
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.replay import MIN_TIMEOUT_S, CallReplay
+from proxy.features.dialog_tracking.ring_timeout import (
+    RingTimeoutConfirmation,
+    needs_confirmation,
+    ringing_branches,
+)
 from proxy.features.dialog_tracking.setup_state import (
     SetupState,
     claim_setup_state,
     load_setup_state,
 )
-from proxy.limits.counters import DROP_REPLIES
-from proxy.shm.cluster_page import PEERS_CUT_OFF, PEERS_IN_SYNC, PEERS_LATE, SharedClusterState
+from proxy.features.dialog_tracking.unreplicated import UnknownCallFilter
+from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher, drop_request
+from proxy.shm.cluster_page import PEERS_CUT_OFF, PEERS_IN_SYNC, PEERS_LATE
 from proxy.shm.in_parts import iter_batches
 from proxy.shm.words import get_u32, get_u64
 from proxy.sip.address import Address
 from proxy.sip.message import Message, parse
 from proxy.sip.scanner import hash_call_id
-from proxy.transaction.states import TransactionState
 
 SCAN_BATCH_ROWS: Final = 500
 STATE_EARLY: Final = int(DialogState.EARLY)
@@ -62,104 +67,6 @@ LONG_OUTAGE_S: Final = 2.0  # cut off for this long, a node may have missed the 
 MAX_PEER_RESYNC_WAIT_S: Final = 5.0  # then it waits this long for its peer before it resumes them
 PEER_STATE_DELAY_MS: Final = 1_000  # a call that began this recently is what has ended the outage
 RESCAN_AFTER_S: Final = 1.3  # the former owner's last records may arrive after the tag has moved
-
-
-class VirtualIpWatcher:
-    """Drops a worker's unanswered INVITEs when their virtual IP fails over to another node.
-
-    The worker's running transfers for that address are stopped too. `addresses` maps sharing tags
-    to their virtual IPs. `on_change` is called after any change of a sharing tag, to resume the
-    calls for which this node is now responsible.
-    """
-
-    def __init__(
-        self,
-        core: ProxyCore,
-        cluster: SharedClusterState,
-        addresses: Mapping[bytes, bytes],
-        on_change: Callable[[], None],
-    ) -> None:
-        self.worker = core.worker
-        self.cluster = cluster
-        self.addresses = addresses
-        self.on_change = on_change
-        self.change_count = cluster.tag_change_count()
-        self.active_epochs = self._read_active_epochs()
-
-    def _read_active_epochs(self) -> dict[bytes, int]:
-        cluster = self.cluster
-        active = filter(cluster.is_active_for_tag, self.addresses)
-        return {tag: cluster.tag_epoch(tag) for tag in active}
-
-    def poll(self) -> None:
-        """Drop the INVITEs and transfers of each virtual IP that has moved since the last poll.
-
-        `on_change` is called if any sharing tag has changed its state.
-        """
-        if self.cluster.tag_change_count() == self.change_count:
-            return
-        self.change_count = self.cluster.tag_change_count()
-        before, self.active_epochs = self.active_epochs, self._read_active_epochs()
-        # A new epoch of an active tag means that the address has been away meanwhile.
-        moved = {tag for tag, epoch in before.items() if self.active_epochs.get(tag) != epoch}
-        if moved:
-            self._drop_invites({self.addresses[tag] for tag in moved})
-            self._stop_transfers(moved)
-        self.on_change()
-
-    def _drop_invites(self, hosts: set[bytes]) -> None:
-        listeners = self.worker.identity.listeners
-        for server in self.worker.layer.servers.all_entries():
-            request = server.user
-            if (
-                isinstance(request, ServerRequest)
-                and request.relaying.invite
-                and not request.in_dialog
-                and server.state < TransactionState.COMPLETED
-                and listeners[request.listener].host in hosts
-            ):
-                drop_request(request)
-
-    def _stop_transfers(self, tags: set[bytes]) -> None:
-        calls = self.worker.features.get(CallTracker)
-        for key, transfer in [*calls.bridges.transfers.items()] if calls and calls.bridges else ():
-            dialog = transfer.bridges.load_dialog(key)
-            if dialog is None or read_dialog_string(dialog.encoded_record, SHARING_TAG) in tags:
-                self._stop_transfer(transfer)
-
-    def _stop_transfer(self, transfer: Any) -> None:
-        """Stop a transfer and discard its transactions, so that this worker can restart it later.
-
-        The REFER's server transaction is discarded too, because the restart processes that REFER
-        again.
-        """
-        transfer_state, layer = transfer.load_dialog_and_state()[1], self.worker.layer
-        if (
-            transfer_state
-            and transfer_state.refer
-            and (refer := layer.get_server_transaction(parse(transfer_state.refer)))
-        ):
-            layer.abandon_transaction(refer)
-        if transfer.target_request is not None:
-            drop_request(transfer.target_request)
-        # A re-INVITE that still has a transaction would not be sent again.
-        for seed in transfer.reinvite_seeds.values():
-            branch = self.worker.signer.via_branch_for_own_request(seed)
-            if client := layer.find_client_transaction(branch, "INVITE"):
-                layer.abandon_transaction(client)
-        if transfer.invite is not None:
-            transfer.bridges.loopback.handlers.pop(transfer.invite.branch, None)
-        transfer.invite = None
-        transfer.stop_running_on_worker()
-
-
-def drop_request(request: ServerRequest) -> None:
-    """Stop an unanswered INVITE's policy and transactions without any effect on the call."""
-    if request.context is not None:
-        request.context.drop_silently()
-    elif request.server is not None and not request.answered:
-        request.worker.layer.abandon_transaction(request.server)
-        request.on_peer_takeover()
 
 
 def resume_stored_request(
@@ -208,7 +115,7 @@ class CallTakeover:
         self.replays: dict[bytes, CallReplay] = {}  # those in progress, by dialog key
         self.dropped_keys: set[bytes] = set()  # calls that this node may have to resume again
         self.probed_keys: set[bytes] = set()  # calls that were resumed again as a probe
-        self.record_wait = RecordWait()
+        self.unknown_calls = UnknownCallFilter(self.worker, self.store)
         self.peer_state = PEERS_IN_SYNC
         self.rescan_at = inf
         self.cut_off_since = inf
@@ -224,26 +131,63 @@ class CallTakeover:
         That is so if another worker or node owns or has finished the call, or if responses may be
         getting lost in a network partition.
         """
-        dialog, rules = fork.relay.dialog, self.store.rules
-        if fork.is_in_dialog or dialog is None or rules.anycast:
-            return False  # anycast nodes share a call by who receives its responses
+        dialog = self._exclusive_dialog(fork)
+        if dialog is None:
+            return False
+        if self._has_lost_call(fork, dialog):
+            return True
+        must_wait = False
+        if self._may_continue_on_peer(dialog):
+            is_ringing = fork.server.datagram.startswith(b"SIP/2.0 18")
+            must_wait = not (is_ringing and dialog.key in self.probed_keys)
+        if not must_wait and self._is_awaiting_peer_resync():
+            must_wait = get_u64(dialog.encoded_record, AT_CREATED) < self.outage_ended_ms
+        if not (must_wait and self._resumable_state(dialog)):
+            return False
+        self.dropped_keys.add(dialog.key)
+        return True
+
+    def delay_ring_timeout(self, fork: Fork) -> bool:
+        """Have the callees confirm a ring timeout if a peer may have handled the call meanwhile.
+
+        Return False if no confirmation is needed or possible.
+        """
+        dialog = self._exclusive_dialog(fork)
+        if dialog is None or not needs_confirmation(dialog) or not ringing_branches(fork):
+            return False
+        if self._has_lost_call(fork, dialog):
+            fork.drop_silently()
+        else:
+            must_wait = partial(self._must_leave_unconfirmed_call, fork, dialog)
+            RingTimeoutConfirmation(fork, must_wait).start(self.worker.now)
+        return True
+
+    def _must_leave_unconfirmed_call(self, fork: Fork, dialog: Dialog, is_callee_up: bool) -> bool:
+        """Return True if a call whose callee has sent no 487 may have been finished by the peer."""
+        if self._has_lost_call(fork, dialog):
+            return True
+        return self.calls.may_miss_calls() and (is_callee_up or self._may_continue_on_peer(dialog))
+
+    def _exclusive_dialog(self, fork: Fork) -> Dialog | None:
+        """Return the dialog of a fork's initial INVITE, unless the call has no single owner.
+
+        Anycast nodes share a call by which of them receives its responses.
+        """
+        return None if fork.is_in_dialog or self.store.rules.anycast else fork.relay.dialog
+
+    def _has_lost_call(self, fork: Fork, dialog: Dialog) -> bool:
+        """Return True if another worker or node owns or has finished a fork's call."""
         if self.watcher is not None:
             self.watcher.poll()
         self._follow_peer_state()
         if fork.final_status or self.calls.is_finished_elsewhere(fork):
             return True
         state = load_setup_state(self.store.read_record(dialog.key)[0] or dialog.encoded_record)
-        if state is None:
+        if state is None or state.owner == self.owner:
             return False
-        is_dropped = state.owner != self.owner
-        if not is_dropped and self._may_continue_on_peer(dialog) and self._resumable_state(dialog):
-            is_ringing = fork.server.datagram.startswith(b"SIP/2.0 18")
-            is_dropped = not (is_ringing and dialog.key in self.probed_keys)
-        if not is_dropped and self._is_awaiting_peer_resync() and self._resumable_state(dialog):
-            is_dropped = get_u64(dialog.encoded_record, AT_CREATED) < self.outage_ended_ms
-        if is_dropped and (state.owner == self.owner or state.owner[0] != rules.node):
+        if state.owner[0] != self.owner[0]:
             self.dropped_keys.add(dialog.key)
-        return is_dropped
+        return True
 
     def _may_continue_on_peer(self, dialog: Dialog) -> bool:
         """Return True if an unreachable peer may be receiving the messages of a call.
@@ -251,8 +195,7 @@ class CallTakeover:
         A call without a sharing tag uses this node's own address, which no peer takes over. Its
         timeouts therefore take effect even if this node may be cut off.
         """
-        has_tag = bool(read_dialog_string(dialog.encoded_record, SHARING_TAG))
-        return self._may_miss_responses() if has_tag else self.store.is_split()
+        return needs_confirmation(dialog) and self._may_miss_responses()
 
     def _may_miss_responses(self) -> bool:
         """Return True if responses may be getting lost, or reaching a peer that is unreachable."""
@@ -305,16 +248,13 @@ class CallTakeover:
                 apply_observation(self.store, seen)
 
     def resume_orphaned_calls(self) -> None:
-        """Take over the unanswered calls that this node is responsible for and that no worker
-        handles.
-        """
+        """Take over this node's unanswered calls that no worker handles."""
         if self.store.rules.replicated:
             self.rescan_at = self.worker.now + RESCAN_AFTER_S
         self._resume_calls(self._keys_of_unanswered_calls())
 
     def _is_awaiting_peer_resync(self) -> bool:
-        """Return True while this node waits for its peer to catch up after a long network
-        partition.
+        """Return True while this node waits for its peer's changes after a long outage.
 
         During that time the peer may still report that calls have ended.
         """
@@ -351,7 +291,7 @@ class CallTakeover:
         state = None if dialog is None else self._usable_state(dialog)
         if dialog is None or state is None or not _belongs_to_invite(message, state):
             is_unknown = dialog is None or state is not None
-            return is_unknown and self._leaves_failure_to_peer(message, source)
+            return is_unknown and self.unknown_calls.must_drop(message, source)
         if self.store.rules.anycast and not message.is_request and self._may_be_alive(state.owner):
             return False  # it may receive the next response
         is_left_to_transfer = False
@@ -364,21 +304,6 @@ class CallTakeover:
             replay.hold(partial(self.core.receive, data, source, listener))
         return replay is not None or is_left_to_transfer
 
-    def _leaves_failure_to_peer(self, response: Message, source: Address) -> bool:
-        """Return True if a failure response on an unknown branch is to be dropped for now.
-
-        The unreachable peer that sent the INVITE may authenticate, fail over or call voicemail
-        instead of passing the failure on. It would do none of that after the caller's CANCEL.
-        """
-        if response.status < 300 or response.status == 487 or response.cseq_method != "INVITE":
-            return False
-        if source.transport or self.store.rules.anycast or not self.calls.may_miss_calls():
-            return False
-        if not self.record_wait.must_wait(response, self.worker.now):
-            return False
-        self.worker.counters.add(DROP_REPLIES, 1)
-        return True
-
     def _may_be_alive(self, owner: tuple[int, int]) -> bool:
         """Return True if the worker `owner`, a pair of node ID and PID, may still be running.
 
@@ -389,8 +314,7 @@ class CallTakeover:
         return self.store.peer_state() in (PEERS_IN_SYNC, PEERS_LATE)
 
     def _resume_transfer(self, target_call: Dialog) -> bool:
-        """Restart the interrupted transfer that placed `target_call`, the call to its transfer
-        target.
+        """Restart the interrupted transfer that placed `target_call`, the call to its target.
 
         Return False if that transfer is still running or does not need to resend its INVITE. The
         restart may happen later; the resent INVITE then makes the target retransmit its response.

@@ -1,4 +1,4 @@
-"""In-dialog requests for calls whose answer another node has not replicated yet.
+"""Messages of calls that another node has not replicated yet, or whose answer it has not.
 
 An ACK for a 2xx or a BYE proves that the call was answered. It carries a Route that we signed for
 this call, so its sender is a party to the call. If the call is entirely unknown, its events are
@@ -8,23 +8,88 @@ kept until the other node's record arrives.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.cseq import MAX_CSEQ_SHIFT, read_cseq_shift
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.record import dialog_key
+from proxy.dialog.record_wait import RecentMessages, RecordWait
 from proxy.dialog.states import DialogState
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.features.dialog_tracking.cseq import record_initial_cseq_shift, shift_request_cseq
 from proxy.features.dialog_tracking.setup_state import load_setup_state
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
+from proxy.limits.counters import DROP_REPLIES
+from proxy.shm.cluster_page import PEERS_IN_SYNC
 from proxy.sip.header_ids import RECORD_ROUTE
+from proxy.sip.uri import parse_uri
 
 if TYPE_CHECKING:
+    from proxy.core.context import WorkerContext
     from proxy.core.relay import Relay
     from proxy.dialog.dialog import Dialog
+    from proxy.dialog.store import DialogStore
     from proxy.dialog.tracker import DialogTracker
+    from proxy.registrar.lookup import Target
+    from proxy.sip.address import Address
     from proxy.sip.message import Message
+
+MAX_GUESSED_GATEWAYS: Final = 16  # with more, a CANCEL waits for the node that knows its call
+
+
+class UnknownCallFilter:
+    """Holds back the failure responses of calls in setup that only an unreachable peer knows."""
+
+    def __init__(self, worker: WorkerContext, store: DialogStore) -> None:
+        self.worker = worker
+        self.store = store
+        self.record_wait = RecordWait()
+        self.cancelled_calls = RecentMessages()
+
+    def must_drop(self, message: Message, source: Address) -> bool:
+        """Return True if a response on an unknown branch is dropped; note an unknown CANCEL.
+
+        After a failure, the peer may authenticate, fail over or call voicemail instead of passing
+        it on. It would do none of that after the caller's CANCEL. A 481 to a CANCEL may come from
+        a wrong guess of `guess_gateway_branches`.
+        """
+        if self.store.peer_state() == PEERS_IN_SYNC:
+            return False
+        call, now = (message.call_id, message.from_tag), self.worker.now
+        if message.is_request:
+            self.cancelled_calls.add(call, now)
+            return False
+        if message.cseq_method == "INVITE":
+            may_wait = not (source.transport or self.store.rules.anycast)
+            is_handled = message.status >= 300 and not self.cancelled_calls.contains(call, now)
+            is_dropped = may_wait and is_handled and self.record_wait.must_wait(message, now)
+        else:
+            is_dropped = message.cseq_method == "CANCEL" and message.status == 481
+        if is_dropped:
+            self.worker.counters.add(DROP_REPLIES, 1)
+        return is_dropped
+
+
+def guess_gateway_branches(
+    tracker: DialogTracker, gateways: Any, cancel: Relay
+) -> list[tuple[Target, int]]:
+    """Return the branches that a call without a record may have, as (target, challenges).
+
+    Via branches are computed (R4), so the gateway that has the INVITE recognises its CANCEL, and
+    the others respond 481. That fails if the policy has changed the number.
+    """
+    message = cancel.message
+    if gateways is None or tracker.match_invite(message, message.branch) is not None:
+        return []
+    members = {each.name: each for group in gateways.sets.values() for each in group.members}
+    if len(members) > MAX_GUESSED_GATEWAYS:
+        return []
+    number = parse_uri(cancel.request_uri).user
+    return [
+        (gateway.target(cancel.request_uri, number), challenges)
+        for gateway in members.values()
+        for challenges in ((0, 1) if gateway.username else (0,))
+    ]
 
 
 def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog | None:

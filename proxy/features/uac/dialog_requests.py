@@ -38,7 +38,7 @@ from proxy.dialog.deadlines import (
 )
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
-from proxy.dialog.fields import read_extension
+from proxy.dialog.fields import list_profile_keys, read_extension
 from proxy.dialog.local_requests import (
     HEADER_LINES_PATTERN,
     DialogRouting,
@@ -46,6 +46,7 @@ from proxy.dialog.local_requests import (
     build_in_dialog_request,
     routing_to_party,
 )
+from proxy.dialog.record import read_dialog_id
 from proxy.dialog.session_timers import active_session_timers, record_session_refresh
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import dialog_record_version
@@ -347,7 +348,8 @@ class InDialogSender:
         the virtual IP, because the response went there; `sent_epoch` is the sharing tag's epoch
         when the ping was sent. The second is a timeout while a peer is out of sync, because the
         peer may have received the response. The third is any result in a split brain, because the
-        peer may have seen the BYE and recorded the true end time.
+        peer may have seen the BYE and recorded the true end time; a 481 then only stops the call
+        from counting against limits.
         """
         dialog = self._load_owned_dialog(key) if status in DIALOG_GONE_STATUSES else None
         if dialog is None or not dialog.is_live or not is_party_present(dialog.record(), to_caller):
@@ -355,6 +357,11 @@ class InDialogSender:
         store = self.tracker.store
         if store.sharing_tag_epoch(dialog.encoded_record) != sent_epoch:
             return
+        if store.is_split() and status == NO_SUCH_DIALOG and not dialog.record().bridge_state:
+            for profile in list_profile_keys(dialog.encoded_record):
+                store.profiles.remove_member(
+                    profile, read_dialog_id(dialog.encoded_record), store.wall
+                )
         if store.is_split() or (status != NO_SUCH_DIALOG and store.peer_state() != PEERS_IN_SYNC):
             return
         transfer_state = read_transfer_state(dialog.encoded_record)

@@ -49,7 +49,7 @@ from proxy.dialog.transitions import storable_sdp
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.dialog.validation import Validity, validate_in_dialog_request
 from proxy.errors import PolicyAborted, ProfileUnknown, TableFull
-from proxy.features.dialog_tracking.call_tracker import end_early_legs
+from proxy.features.dialog_tracking.early_legs import end_early_legs
 from proxy.limits import counters as ids
 from proxy.shm.dialog_table import DIALOG_IDS_PER_BLOCK, DialogTable
 from proxy.shm.layout import CACHE_LINE_BYTES, HEADER_BYTES

@@ -1,0 +1,37 @@
+cimport cython
+from proxy.core.branch cimport Branch, BranchOwner, address_after_rebinding, responder_nat_address
+from proxy.core.hooks cimport DialogObserver, get_topology_filter
+from proxy.core.relay cimport Relay
+from proxy.core.signing.flow_token cimport callee_token_edits, contact_with_address
+from proxy.dialog.route_set cimport has_contact_uri, remote_target
+from proxy.registrar.lookup cimport Target
+from proxy.sip.message cimport Message
+from proxy.sip.patching cimport build_forwarded_response, build_response
+from proxy.transaction.layer cimport Transaction
+
+cdef int CONTACT, FLOW_FAILED, FWD_REPLIES, TM_LOCAL_REPLIES, TM_RELAYED_REPLIES
+cdef bytes EMPTY_BYTES
+
+cdef class ResponseContext(BranchOwner):
+    cdef public int discarded_branch_count
+    cdef readonly Transaction server
+    cdef public list branches
+    cdef readonly bint invite
+    cdef readonly bint is_in_dialog
+    cdef public DialogObserver calls
+    cdef public bint hides_topology
+    @cython.locals(target=Target, real_address=bytes, contact=bytes, route=bytes)
+    cpdef record_callee_address(self, Message message, Branch branch, Transaction client)
+    @cython.locals(datagram=bytes, sent=bint)
+    cpdef _forward_response(self, int status, Message message, Branch branch, double now)
+    @cython.locals(message=Message, datagram=bytes)
+    cpdef _send_failure(self, Branch best_branch, double now)
+    @cython.locals(branch=Branch)
+    cpdef free_failure_responses(self)
+    @cython.locals(branches=list, branch=Branch)
+    cpdef Branch best_failed_branch(self, int first_index=*)
+    @cython.locals(chosen=Branch)
+    cpdef int best_failure_status(self, int first_index=*) except -1
+    cpdef int _local_status(self, int status) except -1
+    @cython.locals(relay=Relay)
+    cpdef _send_local_failure(self, int status, double now)

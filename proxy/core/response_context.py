@@ -1,0 +1,179 @@
+"""The upstream half of a fork: selects responses and forwards them to the sender (RFC 3261 §16.7).
+
+`Fork` adds the downstream half, which starts, times out and cancels the branches.
+"""
+
+from __future__ import annotations
+
+from proxy.constants import reason_phrase
+from proxy.core.branch import (
+    FLOW_FAILED,
+    Branch,
+    BranchOwner,
+    address_after_rebinding,
+    best_response_index,
+    merge_challenge_headers,
+    responder_nat_address,
+)
+from proxy.core.hooks import DialogObserver, get_topology_filter
+from proxy.core.signing.flow_token import callee_token_edits, contact_with_address
+from proxy.dialog.route_set import has_contact_uri, remote_target
+from proxy.limits.counters import (
+    FWD_REPLIES,
+    TM_LOCAL_REPLIES,
+    TM_RELAYED_REPLIES,
+)
+from proxy.sip.header_ids import CONTACT
+from proxy.sip.message import Message
+from proxy.sip.patching import build_forwarded_response, build_response
+from proxy.transaction.layer import Transaction
+
+EMPTY_BYTES = b""
+
+
+class ResponseContext(BranchOwner):
+    """The branches of a forwarded request, and the server transaction for their responses."""
+
+    server: Transaction
+    branches: list[Branch]
+    invite: bool
+    is_in_dialog: bool
+    calls: DialogObserver | None
+    hides_topology: bool
+    discarded_branch_count: int
+
+    def record_callee_address(self, message: Message, branch: Branch, client: Transaction) -> None:
+        """Record the address that a callee's response really came from, for NAT traversal.
+
+        The header edits that pass this address on to the caller are prepared too.
+        """
+        target = branch.target
+        real_address = responder_nat_address(message, target, client.address)
+        if not real_address and self.is_in_dialog and self.calls is None:
+            real_address = address_after_rebinding(message, target, client.address)
+        branch.responder_address = real_address
+        if not real_address or (target.received and has_contact_uri(message, target.uri)):
+            return  # its Contact is reachable, or the caller already has the address
+        contact = remote_target(message)
+        if not self.is_in_dialog:
+            route = self.worker.identity.record_route_prefix(client.listener, target.our_name)
+            branch.edits = callee_token_edits(
+                self.worker.signer, route, message, contact, real_address
+            )
+        elif self.calls is None and contact:
+            branch.edits = (
+                (message.first_header_index(CONTACT), contact_with_address(contact, real_address)),
+            )
+
+    def _forward_response(
+        self, status: int, message: Message | None, branch: Branch, now: float
+    ) -> None:
+        """Forward a branch's response upstream without our Via (§16.7 steps 3 and 9)."""
+        datagram = branch.datagram
+        branch.datagram = b""
+        if self.response_rewriter is not None and message is not None:
+            datagram = self.response_rewriter.rewrite_response(
+                message, branch.target, b"", branch.edits
+            )
+            if not datagram:
+                return
+        if self.hides_topology and message is not None:
+            dialog = None if self.relay is None else self.relay.dialog
+            datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, dialog)
+        if status >= 200:
+            self.final_status = status
+        sent = self.server.send_response(status, datagram, now)
+        if not sent and 200 <= status < 300:
+            # §16.7 step 5: a 2xx to an INVITE is forwarded even after another final response
+            self.worker.layer.send_stateless(datagram, self.server.address, self.server.listener)
+        self.worker.counters.add(FWD_REPLIES, 1)
+        self.worker.counters.add(TM_RELAYED_REPLIES, 1)
+
+    def _send_failure(self, best_branch: Branch, now: float) -> None:
+        """Forward the failure response of `best_branch` to the caller (§16.7 steps 6 to 9).
+
+        A response is generated locally instead if the branch has none, or has one that must not be
+        forwarded, such as 503.
+        """
+        message = best_branch.response
+        if message is None or message.status == 503 or (message.status == 408 and not self.invite):
+            # a downstream 503 must not be forwarded (§16.7 step 6)
+            self._send_local_failure(self._local_status(best_branch.status), now)
+            return
+        counted = self.branches[self.discarded_branch_count :]
+        others = [one.response for one in counted if one.response is not None]
+        challenges = merge_challenge_headers(message, others) if len(others) > 1 else b""
+        if not challenges:
+            self._forward_response(message.status, message, best_branch, now)
+            return
+        self.final_status = message.status
+        if self.response_rewriter is not None:
+            datagram = self.response_rewriter.rewrite_response(
+                message, best_branch.target, challenges, best_branch.edits
+            )
+        else:
+            datagram = build_forwarded_response(message, best_branch.edits, challenges)
+        if self.hides_topology:
+            datagram = get_topology_filter(self.worker).rewrite_response(message, datagram, None)
+        self.server.send_response(message.status, datagram, now)
+        self.worker.counters.add(FWD_REPLIES, 1)
+        self.worker.counters.add(TM_RELAYED_REPLIES, 1)
+
+    def free_failure_responses(self) -> None:
+        """Free the stored failure responses, because timer C keeps branches for minutes."""
+        for branch in self.branches:
+            branch.response = None
+            branch.datagram = branch.failure_response = EMPTY_BYTES
+
+    def best_failed_branch(self, first_index: int = 0) -> Branch:
+        """Return the branch with the best failure response; prefer 487 if the caller cancelled.
+
+        If the policy has called `relay()` again, `first_index` is the index of the first branch of
+        that attempt. Earlier branches are considered only if the attempt has none.
+        """
+        first_index = max(first_index, self.discarded_branch_count)
+        branches = (
+            self.branches[first_index:] if 0 < first_index < len(self.branches) else self.branches
+        )
+        if len(branches) == 1:
+            return branches[0]
+        if self.cancelled:
+            for branch in branches:
+                if branch.status == 487:
+                    return branch
+        return branches[best_response_index([one.status for one in branches])]
+
+    def best_failure_status(self, first_index: int = 0) -> int:
+        """Return the status code of the best failure response, which would go upstream.
+
+        Only the branches from index `first_index` on are considered, if there are any.
+        """
+        chosen = self.best_failed_branch(first_index)
+        if chosen.response is None or chosen.status == 503:
+            return self._local_status(chosen.status)
+        return chosen.status
+
+    def _local_status(self, status: int) -> int:
+        """Map a locally generated failure status to the status that is sent upstream."""
+        if self.cancelled:
+            return 487
+        if status == FLOW_FAILED:  # a registrar that routes via our Path must get the 430
+            return FLOW_FAILED if b";phone=" in self.relay.tokens else 480
+        return 500 if status == 503 else status
+
+    def _send_local_failure(self, status: int, now: float) -> None:
+        """Send a locally generated failure response upstream."""
+        self.final_status = status
+        if status == 408 and not self.invite:
+            # RFC 4320 §4.2: it would arrive too late and cause a storm of 408s
+            self.worker.layer.abandon_transaction(self.server)
+            return
+        relay = self.relay
+        tag = self.worker.signer.local_to_tag(relay.message)
+        datagram = build_response(
+            relay.message, status, reason_phrase(status), tag, b"", b"", relay.top_via, False
+        )
+        if relay.hiding is not None:
+            datagram = get_topology_filter(self.worker).rewrite_local_response(relay, datagram)
+        self.server.send_response(status, datagram, now)
+        self.worker.counters.add(TM_LOCAL_REPLIES, 1)

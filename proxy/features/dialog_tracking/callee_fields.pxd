@@ -1,0 +1,19 @@
+cimport cython
+from proxy.core.reject_reasons cimport route_cdr_fields
+from proxy.core.relay cimport Relay
+from proxy.dialog.dialog cimport Dialog
+from proxy.features.toll_fraud.protected cimport ProtectedAddresses
+from proxy.registrar.domains cimport Domains
+from proxy.registrar.lookup cimport Target
+from proxy.sip.address cimport Address
+from proxy.sip.uri cimport parse_uri
+
+cdef bytes EMPTY_BYTES
+
+cpdef stage_callee_fields(Dialog dialog, ProtectedAddresses protected, Relay relay, Target target,
+                          Address callee_address, int flags)
+@cython.locals(uri=bytes, domains=Domains)
+cdef bint _is_named_by_to(Relay relay, bytes aor) except -1
+@cython.locals(tried=list)
+cdef bint _is_route_stored(Dialog dialog, Relay relay, Target target) except -1
+cpdef bint is_external_target(Relay relay, Target target) except -1

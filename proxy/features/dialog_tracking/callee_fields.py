@@ -1,0 +1,68 @@
+"""The fields of a dialog record that say where a call was answered, for its CDR."""
+
+from __future__ import annotations
+
+from proxy.core.reject_reasons import route_cdr_fields
+from proxy.core.relay import Relay
+from proxy.dialog.dialog import Dialog
+from proxy.errors import BadMessage
+from proxy.features.toll_fraud.protected import ProtectedAddresses
+from proxy.registrar.lookup import Target
+from proxy.sip.address import Address
+from proxy.sip.uri import parse_uri
+
+EMPTY_BYTES = b""
+
+
+def stage_callee_fields(
+    dialog: Dialog,
+    protected: ProtectedAddresses,
+    relay: Relay,
+    target: Target,
+    callee_address: Address,
+    flags: int,
+) -> None:
+    """Stage the CDR fields that say where an answered call went, and which user answered."""
+    if _is_route_stored(dialog, relay, target):
+        return
+    # Billing needs the number also if the caller named the gateway in the Request-URI.
+    if flags or (not target.methods and protected.contains(relay.worker.identity, callee_address)):
+        dialog.pending_extensions = route_cdr_fields(relay, target)
+        if target.methods:  # an earlier branch may have stored one
+            dialog.stage_extension(b"number", EMPTY_BYTES)
+    if target.aor and not _is_named_by_to(relay, target.aor):
+        known = dialog.pending_extensions or {}
+        dialog.pending_extensions = {**known, b"answered_by": target.aor}
+
+
+def _is_named_by_to(relay: Relay, aor: bytes) -> bool:
+    """Return True if a request's To URI names `aor`.
+
+    The dialog record then need not store separately which user answered.
+    """
+    uri = relay.message.to_uri
+    if len(uri) == len(aor) + 4 and uri.endswith(aor):
+        return True
+    domains = relay.worker.registrar.rules.domains
+    try:
+        return domains.aor_key_for_uri(parse_uri(uri)) == aor
+    except BadMessage:
+        return False
+
+
+def _is_route_stored(dialog: Dialog, relay: Relay, target: Target) -> bool:
+    """Return True if the dialog record already has the CDR fields for the call's route to `target`.
+
+    That can only be the case if `target` is the only gateway that was tried.
+    """
+    tried = relay.gateways_tried
+    if tried is None or len(tried) != 1 or tried[0][0] is not target:
+        return False
+    return len(dialog.extension(b"number")) > 0
+
+
+def is_external_target(relay: Relay | None, target: Target) -> bool:
+    """Return True if a call went to a gateway or was retargeted to an unregistered URI."""
+    if relay is None or relay.gateways_tried is not None:
+        return relay is not None
+    return target.methods == 0 and target.uri != relay.message.request_uri

@@ -1,0 +1,59 @@
+"""The early dialogs in a dialog record: matches them with the branches of a fork, and ends them."""
+
+from __future__ import annotations
+
+from proxy.core.branch import Branch
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.layout import (
+    LEG_HAS_BYE,
+    LEG_LOST,
+)
+from proxy.dialog.states import DialogState, EndReason
+from proxy.subscriptions.user_calls import normalize_contact
+
+
+def branch_endpoint(branch: Branch) -> tuple[bytes, bytes]:
+    """Return a branch's contact and destination address, as stored in a dialog leg."""
+    client = branch.client
+    return normalize_contact(
+        branch.target.uri
+    ), b"" if client is None else client.address.uri_target
+
+
+def is_ringing_on_peer(record: DialogRecord, silent_branches: list[Branch]) -> bool:
+    """Return True if one of the branches targets a phone that is ringing via another node."""
+    phones = [branch_endpoint(branch) for branch in silent_branches]
+    return any(
+        leg.state == DialogState.EARLY
+        and not leg.flags & LEG_LOST
+        and (normalize_contact(leg.contact), leg.destination) in phones
+        for leg in record.callees
+    )
+
+
+def mark_legs_lost(record: DialogRecord) -> bool:
+    """Mark all callee legs as lost, because the worker that tracked them has crashed."""
+    for leg in record.callees:
+        leg.flags |= LEG_LOST
+    return True
+
+
+def end_early_legs(
+    record: DialogRecord, tag: bytes, phone: tuple[bytes, bytes], now_ms: int
+) -> bool:
+    """End the early dialogs of one callee in a dialog record; return True if there were any.
+
+    The callee is identified by its To `tag`, or by `phone`, a pair of Contact and destination
+    address.
+    """
+    ringing = [leg for leg in record.callees if leg.state == DialogState.EARLY]
+    over = [
+        leg
+        for leg in ringing
+        if leg.tag == tag or (normalize_contact(leg.contact), leg.destination) == phone
+    ]
+    for leg in over:
+        leg.state = DialogState.DELETED
+        if not leg.flags & LEG_HAS_BYE:  # otherwise it was answered through another node
+            leg.ended_at_ms, leg.end_reason = now_ms, EndReason.FAILED
+    return len(over) > 0

@@ -1,0 +1,93 @@
+"""Ring timeouts while a peer is unreachable: the callee confirms them first (R23).
+
+The peer may have forwarded the answer or the caller's CANCEL, and voicemail must not be called
+then. So the timeout only sends CANCEL, which has no effect on a callee that has stopped ringing.
+A 487 proves that the callee was still ringing, and the node that receives it continues the policy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from proxy.core.branch import Branch
+from proxy.core.branch_states import FINAL, PROCEEDING
+from proxy.core.fork import Fork
+from proxy.core.request import EARLY_TIMEOUT_MS
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import SHARING_TAG
+from proxy.dialog.record import read_dialog_string
+from proxy.shm.cluster_page import PEERS_IN_SYNC
+from proxy.transaction.states import TransactionState
+from proxy.transaction.timers import TimerOwner
+
+CONFIRMATION_TIMEOUT_S: Final = 8.0  # covers the retransmission after 7.5 s (RFC 3261 §17.2.1)
+
+
+def needs_confirmation(dialog: Dialog) -> bool:
+    """Return True if an unreachable peer may have received messages of a call in setup.
+
+    A call without a sharing tag uses this node's own address. Anycast nodes have their own rules.
+    """
+    store = dialog.store
+    if store.peer_state() == PEERS_IN_SYNC or store.rules.anycast:
+        return False
+    return bool(read_dialog_string(dialog.encoded_record, SHARING_TAG)) or store.is_split()
+
+
+def ringing_branches(fork: Fork) -> list[Branch]:
+    """Return the open branches that have had a provisional response."""
+    return [each for each in fork.branches if each.state == PROCEEDING and not each.is_expired]
+
+
+class RingTimeoutConfirmation(TimerOwner):
+    """The wait for the 487 responses of a fork whose ring timeout has expired.
+
+    If one is missing, the callee is either down or has finished through the peer. `must_wait`
+    decides whether the call is then left alone. Its argument is True if the callee has responded to
+    the CANCEL.
+    """
+
+    def __init__(self, fork: Fork, must_wait: Callable[[bool], bool]) -> None:
+        self.fork = fork
+        self.branches = ringing_branches(fork)
+        self.must_wait = must_wait
+
+    def start(self, now: float) -> None:
+        """Cancel the ringing branches, and give up the other open ones."""
+        self.fork.worker.layer.timers.start(now, CONFIRMATION_TIMEOUT_S, self, 0)
+        self.fork.expire_open_branches(now, True)
+
+    def on_timer(self, timer: int, now: float) -> None:
+        """Drop the fork or continue the policy, unless every callee has responded meanwhile."""
+        fork = self.fork
+        unconfirmed = [each for each in self.branches if each.state != FINAL]
+        if fork.final_status or fork.cancelled or not unconfirmed:
+            return
+        if self.must_wait(any(map(self._has_responded_to_cancel, unconfirmed))):
+            fork.drop_silently()
+        else:
+            fork.expire_open_branches(now, False)
+
+    def _has_responded_to_cancel(self, branch: Branch) -> bool:
+        cancel = self.fork.worker.layer.find_client_transaction(branch.via_branch, "CANCEL")
+        return cancel is None or cancel.state >= TransactionState.COMPLETED
+
+
+def on_unrequested_487(fork: Any, branch: Branch, is_peer_unreachable: bool) -> bool:
+    """Handle a 487 although the caller's CANCEL has not arrived here; True for a ring timeout.
+
+    After the branch's deadline, it responds to the CANCEL of this node's or the peer's ring
+    timeout. Before, an unreachable peer has forwarded the caller's CANCEL, so the call is
+    cancelled.
+    """
+    if fork.final_status or fork.is_in_dialog or branch.is_expired:
+        return False
+    is_due = branch.is_abandoned or branch.deadline_ms <= fork.worker.wall_ms + EARLY_TIMEOUT_MS
+    if branch.deadline_ms and is_due:
+        branch.is_abandoned, fork.untried_groups = True, None
+        return True
+    if is_peer_unreachable and not branch.is_abandoned:
+        branch.state = FINAL  # so that only the other branches get a CANCEL
+        fork.user.cancel(b"", fork.worker.now)
+    return False

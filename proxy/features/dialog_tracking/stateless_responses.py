@@ -1,0 +1,165 @@
+"""Updates dialog records from responses that are forwarded without a transaction (R4)."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from proxy.core.reject_reasons import MAX_FIELD_BYTES
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import (
+    LEG_NOT_REGISTERED,
+    LEG_REAL_ADDRESS,
+    REAL_ADDRESS,
+)
+from proxy.dialog.nat import real_address_for_contact
+from proxy.dialog.observations import CalleeAddress, Observation, apply_or_defer_observation
+from proxy.dialog.record import (
+    read_dialog_string,
+    read_leg_string,
+)
+from proxy.dialog.route_set import remote_target, routes_to_callee
+from proxy.dialog.states import DialogEvent
+from proxy.dialog.store import DialogStore
+from proxy.dialog.validation import (
+    recipient_contact,
+)
+from proxy.features.dialog_tracking.callee_fields import is_external_target, stage_callee_fields
+from proxy.features.dialog_tracking.cseq import (
+    record_initial_cseq_shift,
+)
+from proxy.features.dialog_tracking.setup_state import (
+    StoredBranch,
+    discard_setup_state,
+    find_stored_branch,
+    restore_relay_state,
+)
+from proxy.features.dialog_tracking.unreplicated import (
+    read_cseq_shift_of_response,
+)
+from proxy.features.toll_fraud.protected import ProtectedAddresses
+from proxy.sip.address import Address
+from proxy.sip.header_ids import (
+    RECORD_ROUTE,
+    VIA,
+)
+from proxy.sip.headers import parse_name_addr, parse_via
+from proxy.sip.message import Message
+from proxy.sip.uri import parse_uri
+
+if TYPE_CHECKING:
+    from proxy.features.dialog_tracking.call_tracker import CallTracker
+
+EMPTY_BYTES = b""
+MAX_DIALOG_IDS = 4  # of one response; the callee could add any number
+
+
+def track_stateless_response(
+    calls: CallTracker, response: Message, source: Address, listener: int
+) -> None:
+    """Update the dialog from a response to INVITE, UPDATE or BYE, other than 100."""
+    status, method = response.status, response.cseq_method
+    dialog = _find_initial_dialog(calls, response) if method == "INVITE" else None
+    if dialog is None:
+        if method == "INVITE" and status >= 300:
+            calls.tracker.on_unknown_failure(response, parse_via(response.values(VIA)[1]).branch)
+        elif method == "INVITE" and status >= 200 and calls.may_miss_calls():
+            _store_unknown_answer(calls.tracker.store, response, source)
+        _track_in_dialog_response(calls, response, source)
+        return
+    ours: Address = calls.worker.identity.listeners[listener]
+    real_address = real_address_for_contact(remote_target(response), EMPTY_BYTES, source)
+    stored = find_stored_branch(dialog, response.branch)
+    flags = 0 if stored is None or status < 200 else _record_route(calls, dialog, stored, source)
+    if status >= 300:
+        dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
+        dialog.stage_extension(b"phrase", response.reason[:MAX_FIELD_BYTES])
+        dialog.on_failure(status)
+        return
+    socket, destination = ours.uri_target, source.uri_target
+    if status < 200:
+        dialog.on_provisional(response, socket, destination, EMPTY_BYTES, real_address)
+    else:
+        discard_setup_state(dialog)
+        dialog.on_answer(response, socket, destination, EMPTY_BYTES, real_address, flags)
+    cseq = response.cseq
+    sent = cseq + read_cseq_shift_of_response(response) if stored is None else stored.cseq
+    if sent > cseq:
+        record_initial_cseq_shift(dialog, response.to_tag, cseq, sent)
+
+
+def _record_route(calls: CallTracker, dialog: Dialog, branch: StoredBranch, source: Address) -> int:
+    """Store the CDR fields of a branch that another worker sent; return its leg's flags."""
+    relay = restore_relay_state(calls.worker, dialog)
+    flags = LEG_NOT_REGISTERED if is_external_target(relay, branch.target) else 0
+    for target, _ in relay.gateways_tried or ():
+        if target.uri == branch.target.uri and target.received == branch.target.received:
+            branch.target = target
+    stage_callee_fields(
+        dialog, calls.worker.features[ProtectedAddresses], relay, branch.target, source, flags
+    )
+    return flags
+
+
+def _track_in_dialog_response(calls: CallTracker, response: Message, source: Address) -> None:
+    """Update the dialog after forwarding a response to an in-dialog request statelessly."""
+    dialog = calls.tracker.match_dialog(response)
+    if dialog is None or response.status < 200:
+        return
+    if response.cseq_method == "BYE":
+        calls.on_bye_response(dialog, response.cseq, response.status)
+    elif response.status < 300:
+        contact = remote_target(response)
+        real_address = real_address_for_contact(contact, _previous_nat_contact(dialog), source)
+        dialog.on_target_refresh(EMPTY_BYTES, EMPTY_BYTES, contact, real_address)
+
+
+def _find_initial_dialog(calls: CallTracker, response: Message) -> Dialog | None:
+    """Return the dialog whose initial INVITE a response belongs to, or None."""
+    below = parse_via(response.values(VIA)[1])
+    found = calls.tracker.match_invite(response, below.branch)
+    for did in _dialog_ids(response) if found is None else ():
+        found = found or calls.tracker.match_invite(response, EMPTY_BYTES, did)
+    return found
+
+
+def _dialog_ids(response: Message) -> list[bytes]:
+    """Return the dialog IDs in a response's Record-Route, which other proxies may have set too."""
+    uris = [parse_uri(parse_name_addr(value).uri) for value in response.values(RECORD_ROUTE)]
+    return [did for uri in uris if (did := uri.param(b"did"))]
+
+
+def _store_unknown_answer(store: DialogStore, response: Message, source: Address) -> None:
+    """Keep the callee's address from a 2xx to an INVITE that only an unreachable peer knows.
+
+    That peer needs it for its own requests to the callee, and to admit re-INVITEs to a gateway.
+    """
+    contact = remote_target(response)
+    real_address = real_address_for_contact(contact, EMPTY_BYTES, source)
+    for did in dict.fromkeys(_dialog_ids(response)[:MAX_DIALOG_IDS] if contact else ()):
+        callee = CalleeAddress(
+            source.uri_target, real_address, contact, routes_to_callee(response, did)
+        )
+        seen = Observation(
+            DialogEvent.SUCCESS,
+            response.call_id,
+            response.from_tag,
+            response.to_tag,
+            False,
+            did,
+            store.wall_ms,
+            store.clock_step_ms(),
+            cseq=response.cseq + read_cseq_shift_of_response(response),
+            callee=callee,
+        )
+        apply_or_defer_observation(store, seen)
+
+
+def _previous_nat_contact(dialog: Dialog) -> bytes:
+    """Return the stored Contact of an in-dialog request's recipient; empty unless behind NAT."""
+    if dialog.from_caller:
+        real_address = read_leg_string(
+            dialog.encoded_record, dialog.callee_leg_offset, LEG_REAL_ADDRESS
+        )
+    else:
+        real_address = read_dialog_string(dialog.encoded_record, REAL_ADDRESS)
+    return recipient_contact(dialog) if real_address else EMPTY_BYTES

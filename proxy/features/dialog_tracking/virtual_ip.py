@@ -1,0 +1,115 @@
+"""Stops a worker's calls in setup and its transfers when their virtual IP moves away (R23)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from proxy.core.proxy_core import ProxyCore
+from proxy.core.request import ServerRequest
+from proxy.dialog.layout import (
+    SHARING_TAG,
+)
+from proxy.dialog.record import read_dialog_string
+from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.shm.cluster_page import SharedClusterState
+from proxy.sip.message import parse
+from proxy.transaction.states import TransactionState
+
+
+class VirtualIpWatcher:
+    """Drops a worker's unanswered INVITEs when their virtual IP fails over to another node.
+
+    The worker's running transfers for that address are stopped too. `addresses` maps sharing tags
+    to their virtual IPs. `on_change` is called after any change of a sharing tag, to resume the
+    calls for which this node is now responsible.
+    """
+
+    def __init__(
+        self,
+        core: ProxyCore,
+        cluster: SharedClusterState,
+        addresses: Mapping[bytes, bytes],
+        on_change: Callable[[], None],
+    ) -> None:
+        self.worker = core.worker
+        self.cluster = cluster
+        self.addresses = addresses
+        self.on_change = on_change
+        self.change_count = cluster.tag_change_count()
+        self.active_epochs = self._read_active_epochs()
+
+    def _read_active_epochs(self) -> dict[bytes, int]:
+        cluster = self.cluster
+        active = filter(cluster.is_active_for_tag, self.addresses)
+        return {tag: cluster.tag_epoch(tag) for tag in active}
+
+    def poll(self) -> None:
+        """Drop the INVITEs and transfers of each virtual IP that has moved since the last poll.
+
+        `on_change` is called if any sharing tag has changed its state.
+        """
+        if self.cluster.tag_change_count() == self.change_count:
+            return
+        self.change_count = self.cluster.tag_change_count()
+        before, self.active_epochs = self.active_epochs, self._read_active_epochs()
+        # A new epoch of an active tag means that the address has been away meanwhile.
+        moved = {tag for tag, epoch in before.items() if self.active_epochs.get(tag) != epoch}
+        if moved:
+            self._drop_invites({self.addresses[tag] for tag in moved})
+            self._stop_transfers(moved)
+        self.on_change()
+
+    def _drop_invites(self, hosts: set[bytes]) -> None:
+        listeners = self.worker.identity.listeners
+        for server in self.worker.layer.servers.all_entries():
+            request = server.user
+            if (
+                isinstance(request, ServerRequest)
+                and request.relaying.invite
+                and not request.in_dialog
+                and server.state < TransactionState.COMPLETED
+                and listeners[request.listener].host in hosts
+            ):
+                drop_request(request)
+
+    def _stop_transfers(self, tags: set[bytes]) -> None:
+        calls = self.worker.features.get(CallTracker)
+        for key, transfer in [*calls.bridges.transfers.items()] if calls and calls.bridges else ():
+            dialog = transfer.bridges.load_dialog(key)
+            if dialog is None or read_dialog_string(dialog.encoded_record, SHARING_TAG) in tags:
+                self._stop_transfer(transfer)
+
+    def _stop_transfer(self, transfer: Any) -> None:
+        """Stop a transfer and discard its transactions, so that this worker can restart it later.
+
+        The REFER's server transaction is discarded too, because the restart processes that REFER
+        again.
+        """
+        transfer_state, layer = transfer.load_dialog_and_state()[1], self.worker.layer
+        if (
+            transfer_state
+            and transfer_state.refer
+            and (refer := layer.get_server_transaction(parse(transfer_state.refer)))
+        ):
+            layer.abandon_transaction(refer)
+        if transfer.target_request is not None:
+            drop_request(transfer.target_request)
+        # A re-INVITE that still has a transaction would not be sent again.
+        for seed in transfer.reinvite_seeds.values():
+            branch = self.worker.signer.via_branch_for_own_request(seed)
+            if client := layer.find_client_transaction(branch, "INVITE"):
+                layer.abandon_transaction(client)
+        if transfer.invite is not None:
+            transfer.bridges.loopback.handlers.pop(transfer.invite.branch, None)
+        transfer.invite = None
+        transfer.stop_running_on_worker()
+
+
+def drop_request(request: ServerRequest) -> None:
+    """Stop an unanswered INVITE's policy and transactions without any effect on the call."""
+    if request.context is not None:
+        request.context.drop_silently()
+    elif request.server is not None and not request.answered:
+        request.worker.layer.abandon_transaction(request.server)
+        request.on_peer_takeover()

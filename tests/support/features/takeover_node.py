@@ -1,0 +1,122 @@
+"""A simulated node for tests of takeovers: its worker can crash, and its virtual IP can move."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.record import dialog_key
+from proxy.dialog.rules import DialogTrackingSettings
+from proxy.features.auth.authentication import Authentication
+from proxy.features.dialog_tracking.takeover import CallTakeover
+from proxy.features.dialog_tracking.virtual_ip import VirtualIpWatcher
+from proxy.features.gateways.failover import Gateways
+from proxy.shm.cluster_page import SharedClusterState
+from tests.support.features.gateway_calls import TRUNK, requests
+from workers.testing.fake_worker import Sent
+from workers.testing.policy_kit import PolicyKit
+
+POLICY = """
+import sipherd
+
+@sipherd.on_request("INVITE")
+async def call(request):
+    if "X-Auth" in request.headers and not await request.authorize():
+        return
+    if "X-Limit" in request.headers and not request.join_profile("caller", "alice", limit=2):
+        request.reply(486)
+        return
+    if "X-Hide" in request.headers:
+        request.hide_topology(call_id=True)
+    if request.uri.user.startswith("+"):
+        if not (await request.relay_to("trunk")).ok:
+            await request.relay_to("voicemail")
+    elif request.uri.user == "strict" and not request.lookup():
+        request.reply(404)
+    elif not (await request.follow_redirect(await request.relay(request.lookup(), timeout=20))).ok:
+        await request.relay_to("voicemail")
+"""
+NORTH, SOUTH, VOICEMAIL, BOB = "192.0.2.50", "192.0.2.51", "192.0.2.60", "192.0.2.2"
+VIRTUAL_IP = b"192.0.2.100"
+
+
+class Node(PolicyKit):
+    """A simulated proxy whose worker can be replaced, and whose virtual IP can move."""
+
+    def __init__(self, folder: Path) -> None:
+        (folder / "routing.py").write_text(POLICY)
+        voicemail = {"members": {"box": {"uri": f"sip:{VOICEMAIL}"}}}
+        super().__init__(
+            folder / "routing.py",
+            domains=["example.com"],
+            listeners=["192.0.2.100:5060"],
+            users={"alice": "secret"},
+            profiles=["caller"],
+            gateways={**TRUNK, "voicemail": voicemail},
+        )
+        self.register("sip:bob@example.com", f"sip:bob@{BOB}")
+        self.cluster = SharedClusterState.create(None, 1, ["vip"])
+        self.cluster.set_sharing_tag_state(b"vip", 1, True)
+        self.world.cluster = self.cluster
+        self._replace_worker(process=100)
+
+    def _replace_worker(self, process: int) -> None:
+        old = self.world.worker.features
+        self.world.start_worker()
+        for kind in (Gateways, Authentication):
+            self.world.worker.features[kind] = old[kind]
+        core = self.world.core
+        self.takeover = CallTakeover(core, process)
+        self.takeover.store.rules = DialogTrackingSettings(tag=b"vip", replicated=True)
+        self.watcher = self.takeover.watcher = VirtualIpWatcher(
+            core, self.cluster, {b"vip": VIRTUAL_IP}, self.takeover.resume_orphaned_calls
+        )
+
+    def crash(self, resumes: bool = True) -> list[Sent]:
+        """Replace the worker, and return what the new one sends at its start."""
+        self._replace_worker(self.takeover.owner[1] + 1)
+        if resumes:
+            self.takeover.resume_orphaned_calls()
+        return self.advance(0)
+
+    def set_active(self, *states: bool) -> list[Sent]:
+        """Move the virtual IP once per state before the worker notices; return what it sends."""
+        for active in states:
+            self.cluster.set_sharing_tag_state(b"vip", self.cluster.tag_epoch(b"vip") + 1, active)
+        self.watcher.poll()
+        return self.advance(0)
+
+    def tick(self) -> list[Sent]:
+        self.takeover.tick()
+        return self.advance(0)
+
+    def dial(self, user: str, **headers: str) -> Sent:
+        names = {"X-" + name: value for name, value in headers.items()}
+        sent = self.request("INVITE", f"sip:{user}@example.com", headers=names, password="secret")
+        invite = self._invites[-1][0]
+        self.key = dialog_key(invite.call_id, invite.from_tag)
+        return requests(sent)[0]
+
+    def ring(self, user: str, **headers: str) -> Sent:
+        invite = self.dial(user, **headers)
+        self.answer(invite, 180)
+        return invite
+
+    @property
+    def dialog(self):
+        return self.takeover.calls.tracker.get_dialog(self.key)
+
+    @property
+    def record(self) -> DialogRecord:
+        return self.dialog.record()
+
+
+def summary(sent: list[Sent]) -> list[str]:
+    """Return "METHOD host" for each request and the status of each response other than 100."""
+    return [
+        f"{each.message.method} {each.to.host.decode()}"
+        if each.message.is_request
+        else str(each.message.status)
+        for each in sent
+        if each.message.status != 100
+    ]

@@ -1,0 +1,366 @@
+"""Tests for calls on a node that cannot reach its peer, which may be handling them too."""
+
+from __future__ import annotations
+
+import pytest
+
+from proxy.core.cseq import read_cseq_shift
+from proxy.dialog.observations import Observation, apply_or_defer_observation
+from proxy.dialog.peer_sync import PeerSyncTimes
+from proxy.dialog.record import dialog_key
+from proxy.dialog.rules import DialogTrackingSettings
+from proxy.dialog.states import DialogEvent, DialogState, EndReason
+from proxy.dialog.sweep import DialogSweep
+from proxy.features.dialog_tracking.setup_state import (
+    load_setup_state,
+)
+from proxy.features.uac.dialog_requests import InDialogSender
+from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC
+from tests.support.features.gateway_calls import challenge, requests, responses
+from tests.support.features.takeover_node import (
+    BOB,
+    NORTH,
+    SOUTH,
+    VOICEMAIL,
+    Node,
+    summary,
+)
+from workers.testing.fake_worker import Sent
+
+# -- Timeouts -------------------------------------------------------------------------------------
+
+
+def time_out_without_peer(node: Node, state: int = PEERS_AWAITED) -> tuple[Sent, Sent]:
+    """Let a phone ring until its timeout without the peer; return the INVITE and the CANCEL."""
+    invite = node.ring("bob")
+    node.cluster.set_peer_state(state)
+    sent = node.advance(20.2)
+    assert summary(sent) == [f"CANCEL {BOB}"]
+    return invite, sent[0]
+
+
+def new_invites(sent: list[Sent]) -> list[str]:
+    return summary(requests(sent))
+
+
+@pytest.mark.parametrize("state", [PEERS_AWAITED, PEERS_CUT_OFF])
+def test_voicemail_is_called_once_the_phone_confirms_the_ring_timeout(node: Node, state) -> None:
+    invite, _ = time_out_without_peer(node, state)
+    assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", f"INVITE {VOICEMAIL}"]
+    assert [
+        each.failure_status for each in load_setup_state(node.dialog.encoded_record).branches
+    ] == [408, 0]
+
+
+@pytest.mark.parametrize("status", [200, 481])
+def test_call_that_has_stopped_ringing_through_the_peer_is_left_alone(node: Node, status) -> None:
+    _, cancel = time_out_without_peer(node)
+    assert node.answer(cancel, status) + node.advance(60) + node.tick() + node.advance(5) == []
+
+
+def test_ring_timeout_needs_the_confirmation_of_every_ringing_phone(node: Node) -> None:
+    """One of them has answered through the peer."""
+    node.register("sip:bob@example.com", "sip:bob@192.0.2.3")
+    answered, ringing = requests(node.request("INVITE", "sip:bob@example.com"))
+    node.answer(answered, 180), node.answer(ringing, 180)
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    for cancel in node.advance(20.2):
+        node.answer(cancel, 200)
+    assert new_invites(node.answer(ringing, 487) + node.advance(60)) == []
+
+
+@pytest.mark.parametrize(
+    ("state", "expected"), [(PEERS_AWAITED, [f"INVITE {VOICEMAIL}"]), (PEERS_CUT_OFF, [])]
+)
+def test_dead_phone_leads_to_voicemail_unless_the_node_is_cut_off(node: Node, state, expected):
+    time_out_without_peer(node, state)
+    assert new_invites(node.advance(8)) == expected
+
+
+def test_unconfirmed_call_continues_when_the_peer_is_back(node: Node) -> None:
+    time_out_without_peer(node, PEERS_CUT_OFF)
+    node.advance(9), node.tick()
+    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    assert new_invites(node.tick() + node.advance(1.6))[-1] == f"INVITE {VOICEMAIL}"
+
+
+def test_overdue_call_is_cancelled_at_once_after_a_failover(node: Node) -> None:
+    node.ring("bob")
+    node.set_active(False), node.advance(22)
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    assert summary(node.set_active(True) + node.advance(0.2)) == [f"CANCEL {BOB}"]
+
+
+@pytest.mark.parametrize(("outage_ms", "expected"), [(1_000, [f"INVITE {BOB}"]), (9_000, [])])
+def test_invite_is_not_retransmitted_from_an_outdated_record(node: Node, outage_ms, expected):
+    """A phone whose call was cancelled through the peer would ring again."""
+    node.ring("bob")
+    node.set_active(False), node.advance(10)
+    store = node.takeover.store
+    PeerSyncTimes(store.table).on_synced(store.wall_ms - outage_ms, 0, 0)
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    assert summary(node.set_active(True)) == expected
+
+
+def test_487_before_the_timeout_is_the_callers_cancel_through_the_peer(node: Node) -> None:
+    invite = node.ring("bob")
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", "487"]
+    assert node.record.end_reason == EndReason.CANCELLED
+
+
+def test_cut_off_node_probes_a_silent_gateway_once_and_then_waits(node: Node) -> None:
+    node.dial("+4930")
+    node.cluster.set_peer_state(PEERS_CUT_OFF)
+    for _ in range(12):
+        assert set(summary(node.advance(1) + node.tick())) <= {f"INVITE {NORTH}"}
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    assert node.tick() + node.advance(3) + node.tick() == []
+    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    assert f"INVITE {SOUTH}" in summary(node.tick() + node.advance(5))
+
+
+def test_cut_off_node_times_out_a_call_without_a_sharing_tag(node: Node) -> None:
+    """No peer can continue a call at this node's own address, so the caller must not wait."""
+    node.takeover.store.rules = DialogTrackingSettings(replicated=True)
+    node.ring("bob")
+    node.cluster.set_peer_state(PEERS_CUT_OFF)
+    assert summary(node.advance(21))[:2] == [f"CANCEL {BOB}", f"INVITE {VOICEMAIL}"]
+
+
+def cut_off_until_ring_timeout(node: Node) -> Sent:
+    """Isolate the node while a phone rings; return the 180, with the call resumed at the heal."""
+    (ringing,) = responses(node.answer(node.dial("bob"), 180))
+    node.cluster.set_peer_state(PEERS_CUT_OFF)
+    for _ in range(25):
+        node.advance(1)
+        node.tick()
+    node.set_active(False, True)
+    return ringing
+
+
+def test_call_resumed_by_the_returning_tag_does_not_time_out_before_the_sync(node: Node) -> None:
+    cut_off_until_ring_timeout(node)
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    assert set(summary(node.advance(2) + node.tick())) == {f"CANCEL {BOB}"}
+
+
+def test_ack_that_the_peer_has_seen_is_applied_before_the_ring_timeout(node: Node) -> None:
+    ringing, store = cut_off_until_ring_timeout(node).message, node.takeover.store
+    record, did = node.dialog.encoded_record, node.dialog.did
+    store.remove_record(node.key, node.dialog.stamp)
+    parties = ringing.call_id, ringing.from_tag, ringing.to_tag, True, did
+    apply_or_defer_observation(
+        store, Observation(DialogEvent.ACK, *parties, store.wall_ms - 20_000, 0)
+    )
+    store.commit_record(node.key, 0, record)
+    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    assert new_invites(node.advance(2) + node.tick() + node.advance(9)) == []
+    assert node.record.state == DialogState.CONFIRMED
+
+
+def test_487_from_the_peers_slightly_earlier_timeout_leads_to_voicemail(node: Node) -> None:
+    invite = node.ring("bob")
+    node.crash()
+    node.advance(19.6)
+    assert summary(node.answer(invite, 487)) == [f"ACK {BOB}", f"INVITE {VOICEMAIL}"]
+
+
+def test_bye_of_an_unreplicated_call_has_a_cseq_above_the_carriers(node: Node) -> None:
+    (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
+    (answer,) = responses(node.answer(invite, 200))
+    node.takeover.store.remove_record(node.key, node.dialog.stamp)
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
+    assert responses(node.answer(bye, 200))[0].message.cseq == bye.message.cseq - 1_001
+
+
+# -- A call that only the peer knows --------------------------------------------------------------
+
+
+def answer_through_peer(node: Node, contact: str = "") -> tuple[Sent, Sent, bytes]:
+    """Answer a call at an authenticating carrier; return its INVITE, 200 and removed record."""
+    (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
+    headers = {"Contact": contact or f"<sip:{NORTH}>"}
+    (answer,) = responses(node.answer(invite, 200, headers=headers))
+    record = node.dialog.encoded_record
+    node.takeover.store.remove_record(node.key, node.dialog.stamp)
+    node.crash()
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    return invite, answer, record
+
+
+def test_route_gives_an_unreplicated_call_the_carriers_cseq(node: Node) -> None:
+    invite, answer, _ = answer_through_peer(node)
+    assert [each.message.cseq for each in node.answer(invite, 200)] == [answer.message.cseq]
+    assert [each.message.cseq for each in node.follow_up(answer, "ACK")] == [invite.message.cseq]
+    (hold,) = requests(node.follow_up(answer, "INVITE"))
+    assert responses(node.answer(hold, 200))[0].message.cseq == hold.message.cseq - 1
+
+
+def test_next_gateway_gets_no_cseq_shift(node: Node) -> None:
+    (north,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
+    (south,) = requests(node.answer(north, 503))
+    assert [read_cseq_shift(each.data) for each in (north, south)] == [1, 0]
+
+
+@pytest.mark.parametrize("value", [b"", b"-1", b"x", b"4294967296", b"\xb2"])
+def test_invalid_cseq_shift_is_ignored(value: bytes) -> None:
+    assert read_cseq_shift(b";callee-cseq=%b;k=0" % value) == 0
+
+
+def test_hold_waits_for_the_record_instead_of_getting_403(node: Node) -> None:
+    _, answer, record = answer_through_peer(node, f"<sip:+4930@{NORTH}>")
+    assert node.follow_up(answer, "INVITE") + node.advance(7.5) == []
+    node.takeover.store.commit_record(node.key, 0, record)
+    assert summary(node.follow_up(answer, "INVITE")) == [f"INVITE {NORTH}"]
+
+
+@pytest.mark.parametrize(("state", "early"), [(PEERS_AWAITED, []), (PEERS_IN_SYNC, ["403"])])
+def test_hold_is_denied_if_the_record_does_not_arrive(node: Node, state, early) -> None:
+    _, answer, _ = answer_through_peer(node, f"<sip:+4930@{NORTH}>")
+    node.cluster.set_peer_state(state)
+    serial = node._request_serial
+    assert summary(node.follow_up(answer, "INVITE")) == early
+    node.advance(7.5)
+    node._request_serial = serial  # the same branch and CSeq: a retransmission
+    assert summary(node.follow_up(answer, "INVITE")) == ["403"]
+
+
+def forget_call(node: Node) -> bytes:
+    """Make the node one that has never seen the call in setup; return the call's record."""
+    record = node.dialog.encoded_record
+    node.takeover.store.remove_record(node.key, node.dialog.stamp)
+    node.crash()
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    return record
+
+
+def test_busy_phone_leads_to_voicemail_once_the_record_arrives(node: Node) -> None:
+    invite = node.ring("bob")
+    record = forget_call(node)
+    assert node.answer(invite, 486) == []
+    node.takeover.store.commit_record(node.key, 0, record)
+    assert summary(node.answer(invite, 486) + node.advance(0))[-1] == f"INVITE {VOICEMAIL}"
+
+
+@pytest.mark.parametrize("status", [486, 487])
+def test_carriers_failure_reaches_the_caller_without_the_record(node: Node, status) -> None:
+    first = node.dial("+4930")
+    (invite,) = requests(node.answer(first, 407, headers=challenge()))
+    forget_call(node)
+    assert node.answer(invite, status) + node.advance(7.5) == []
+    failure = responses(node.answer(invite, status))[0].message
+    assert (failure.status, failure.cseq) == (status, first.message.cseq)
+
+
+@pytest.mark.parametrize(("state", "statuses"), [(PEERS_AWAITED, [100]), (PEERS_IN_SYNC, [])])
+def test_invite_that_the_peer_may_not_learn_of_gets_100_at_once(node: Node, state, statuses):
+    node.world.worker.trying_after = 0.2
+    node.cluster.set_peer_state(state)
+    sent = node.request("INVITE", "sip:bob@example.com")
+    assert [each.message.status for each in sent if not each.message.is_request] == statuses
+
+
+def test_route_gives_the_carriers_cseq_to_a_record_that_missed_the_answer(node: Node) -> None:
+    (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
+    (answer,) = responses(node.answer(invite, 200, headers={"Contact": f"<sip:{NORTH}>"}))
+    node.follow_up(answer, "ACK")
+
+    def forget_shift(record) -> bool:
+        record.callees[0].generated_cseq = 0
+        return True
+
+    assert node.dialog.edit_record(forget_shift)
+    (bye,) = requests(node.follow_up(answer, "BYE"), "BYE")
+    callers_cseq = answer.message.cseq + node._request_serial
+    assert bye.message.cseq == callers_cseq + 1
+
+
+def ring_through_peer(node: Node, is_registered: bool = True) -> Sent:
+    """Let an authenticating carrier ring in a call that the node forgets; return its INVITE."""
+    sent = node.request("INVITE", "sip:+4930@example.com")
+    call = node._invites[-1][0]
+    node.key = dialog_key(call.call_id, call.from_tag)
+    if is_registered:
+        node.register(call.from_uri.decode(), f"sip:alice@{call.via.host.decode()}")
+    (invite,) = requests(node.answer(requests(sent)[0], 407, headers=challenge()))
+    node.answer(invite, 180)
+    forget_call(node)
+    return invite
+
+
+def test_cancel_of_an_unknown_call_reaches_its_carrier(node: Node) -> None:
+    invite = ring_through_peer(node)
+    cancels = node.hang_up()
+    assert summary(cancels) == [f"CANCEL {each}" for each in (NORTH, NORTH, SOUTH, VOICEMAIL)]
+    right, sent = cancels.pop(1), invite.message
+    assert (right.message.branch, right.message.cseq) == (sent.branch, sent.cseq)
+    assert [node.answer(each, 481) for each in cancels] == [[], [], []]
+    replies = node.answer(right, 200) + node.answer(invite, 487)
+    assert [(x.message.status, x.message.cseq) for x in replies] == [
+        (200, sent.cseq - 1),
+        (487, sent.cseq - 1),
+    ]
+
+
+def test_cancel_from_an_unknown_host_reaches_no_carrier(node: Node) -> None:
+    ring_through_peer(node, is_registered=False)
+    assert node.hang_up() == []
+
+
+def test_unknown_cancel_gets_481_if_no_peer_is_missing(node: Node) -> None:
+    ring_through_peer(node)
+    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    assert summary(node.hang_up()) == ["481"]
+
+
+def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: Node) -> None:
+    (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
+    record = forget_call(node)
+    (answer,) = responses(node.answer(invite, 200, headers={"Contact": f"<sip:+4989@{NORTH}>"}))
+    node.follow_up(answer, "ACK")
+    node.takeover.store.commit_record(node.key, 0, record)
+    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    assert node.follow_up(answer, "INVITE") == []
+    DialogSweep(node.takeover.calls.tracker).process_due_dialogs()
+    InDialogSender(node.world.worker, node.takeover.calls.tracker).probe_dialog(node.key)
+    (ping,) = requests(node.advance(0), "OPTIONS")
+    assert (ping.to, ping.message.cseq) == (invite.to, invite.message.cseq + 1)
+    assert summary(node.follow_up(answer, "INVITE")) == [f"INVITE {NORTH}"]
+
+
+# -- Limits ---------------------------------------------------------------------------------------
+
+
+def enter_split_brain(node: Node) -> None:
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    PeerSyncTimes(node.takeover.store.table).on_foreign_setup(node.takeover.store.wall_ms)
+
+
+def count_admitted_calls(node: Node) -> int:
+    sent = [
+        node.request("INVITE", "sip:bob@example.com", headers={"X-Limit": "1"}) for _ in range(5)
+    ]
+    return sum(len(requests(each)) for each in sent)
+
+
+def test_limit_has_a_margin_only_in_a_split_brain(node: Node) -> None:
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    assert count_admitted_calls(node) == 2
+    enter_split_brain(node)
+    assert count_admitted_calls(node) == 1
+
+
+def test_call_that_has_ended_through_the_peer_stops_counting_after_a_ping(node: Node) -> None:
+    (answer,) = responses(
+        node.answer(node.dial("+4930"), 200, headers={"Contact": f"<sip:{NORTH}>"})
+    )
+    node.follow_up(answer, "ACK")
+    enter_split_brain(node)
+    InDialogSender(node.world.worker, node.takeover.calls.tracker).probe_dialog(node.key)
+    node.answer(node.answer(node.advance(0)[0], 481)[0], 481)
+    assert (
+        node.takeover.store.profiles.count_dialogs(b"gateway", b"north", 0),
+        node.dialog.is_live,
+    ) == (0, True)
