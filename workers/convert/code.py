@@ -44,6 +44,7 @@ FALSE: Final = PythonExpression("False", BOOL)
 NONE_LITERAL: Final = PythonExpression("None", NONE)
 # return code of a failed lookup()
 LOOKUP_FAILURE_CODE: Final = PythonExpression("(-2 if request.is_method_unsupported else -1)", INT)
+AUTH_FAILURE_CODE: Final = PythonExpression("auth_error(request)", INT)
 RETURN_CODE_PATTERN: Final = re.compile(r"\((-?\d+) if ([\w.]+) else (-?\d+|\(.+\))\)")
 _NEGATED_OPERATORS: Final = {
     "==": "!=",
@@ -74,7 +75,7 @@ _PURE_CALLS: Final = frozenset(
         ),
         *split_words(
             "any bool dict filter format getattr int isinstance len map range str destination_uri"
-            " failure"
+            " auth_error failure"
             " find_contacts is_first_hop is_myself is_nat_contact nat_test .get .get_all .table"
             " .is_local .is_local_domain .find_gateway .check_source_address .profile_size .lower"
             " .upper .startswith .endswith .strip .lstrip .rstrip .split .join .partition .find"

@@ -9,6 +9,7 @@ from operator import or_
 from typing import Final
 
 from workers.convert.code import (
+    AUTH_FAILURE_CODE,
     FALSE,
     INT,
     LOOKUP_FAILURE_CODE,
@@ -48,16 +49,16 @@ from workers.convert.layout import (
     has_only_log_statements,
     simplify_nodes,
 )
-from workers.convert.mappings import SEVERITY_ROUTING, split_words
+from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, split_words
 from workers.convert.matching import build_method_test
 from workers.convert.report import NOTHING_TO_DO
 from workers.convert.scope import REQUEST_CONTEXT, TranslationScope
-from workers.convert.variables import ParsedVariable
+from workers.convert.variables import ParsedVariable, is_kamailio
 
 SUCCESS_RETURN_CODE: Final = PythonExpression("1", INT)
 FAILURE_RETURN_CODE: Final = PythonExpression("-1", INT)
 # values of `scope.rc` that only apply if the call has failed; it returns 1 on success
-FAILURE_CODES: Final = (FAILURE_RETURN_CODE, LOOKUP_FAILURE_CODE)
+FAILURE_CODES: Final = (FAILURE_RETURN_CODE, LOOKUP_FAILURE_CODE, AUTH_FAILURE_CODE)
 RETURN_CODE_READ_PATTERN: Final = re.compile(r"\$\(?(?:rc|retcode)\b\)?|\$\?|\bretcode\b")
 # Tests that are only constant where they are constant in the original too, or that have own notes.
 _EXACT_TEST_MODES: Final = frozenset(
@@ -78,7 +79,12 @@ def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> Pytho
     statement = scope.statement
     text = format_expression(getattr(statement, "test", None) or statement.value)  # type: ignore[union-attr]
     uses = RETURN_CODE_READ_PATTERN.split(text)[1:]
-    if (
+    if rc == AUTH_FAILURE_CODE and not scope.is_logging:
+        known = "258" if is_kamailio(scope) else "24"
+        is_known = all(re.match(f" (?:[<>]=? 0|[=!]= -[{known}]\\b)", each) for each in uses)
+        why = "an unknown user gives -2, and a stale nonce the code for missing credentials"
+        scope.add_report_note(why, SEVERITY_MINOR if is_known else SEVERITY_ROUTING)
+    elif (
         scope.inexact_rc_function
         and not scope.is_logging
         and not all(re.match(" [<>]=? 0", each) for each in uses)

@@ -31,7 +31,11 @@ from workers.convert.code import (
     negate_expression,
     quote_python_string,
 )
-from workers.convert.flow_state import FACT_MULTIPLE_BRANCHES, FACT_NEXT_HOP_SET
+from workers.convert.flow_state import (
+    FACT_MULTIPLE_BRANCHES,
+    FACT_NEXT_HOP_SET,
+    FACT_ROUTE_UNCHECKED,
+)
 from workers.convert.grammar import BinaryOperation, Call, Literal, Variable, format_expression
 from workers.convert.layout import IfNode, LineNode, Nodes
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, SEVERITY_ROUTING
@@ -71,6 +75,8 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
         return PythonExpression("request.came_by_our_route", BOOL)
     if scope.function.context == REQUEST_CONTEXT:
         scope.constants[CHECKS_PRELOADED_ROUTE] = ""
+        scope.write_variable("follows_route", TRUE)
+        scope.add_facts(removed=[FACT_ROUTE_UNCHECKED])
     if scope.path.in_dialog is None:
         return PythonExpression(
             "request.came_by_our_route or request.has_route", BOOL, OR_PRECEDENCE

@@ -43,6 +43,8 @@ FACT_GATEWAY_IN_URI: Final = "the original has put the selected gateway into the
 FACT_DYNAMIC_ROUTING: Final = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
 FACT_SEND_SOCKET_SET: Final = "the send socket is set"
 FACT_CONTACT_FIXED: Final = "the original has put the source address into the Contact"
+FACT_ROUTE_UNCHECKED: Final = "the script has neither followed nor removed a preloaded Route"
+FACT_CHANGES_APPLIED: Final = "msg_apply_changes() has run"
 FACT_ACK_FOLLOWS: Final = "the original routes the ACK for a 2xx along this path too"
 
 Facts = frozenset[str]
@@ -150,7 +152,7 @@ class FlowState:
 UNREACHABLE: Final = FlowState()
 INITIAL_STATE: Final = FlowState(
     [
-        (frozenset({FACT_UNHANDLED}), IN_DIALOG_MASK >> 1),
+        (frozenset({FACT_UNHANDLED, FACT_ROUTE_UNCHECKED}), IN_DIALOG_MASK >> 1),
         (frozenset({FACT_UNHANDLED, FACT_ACK_FOLLOWS}), IN_DIALOG_MASK),
     ]
 )

@@ -16,6 +16,7 @@ from workers.convert.assignments import emit_conditional_assignments, emit_looku
 from workers.convert.code import (
     AND_PRECEDENCE,
     ATOM_PRECEDENCE,
+    AUTH_FAILURE_CODE,
     BOOL,
     COMPARISON_PRECEDENCE,
     INT,
@@ -28,7 +29,12 @@ from workers.convert.code import (
     logical_and,
     quote_python_string,
 )
-from workers.convert.flow_state import FACT_AUTH_REJECTED, FACT_UNHANDLED
+from workers.convert.flow_state import (
+    FACT_AUTH_REJECTED,
+    FACT_CHANGES_APPLIED,
+    FACT_REPLY_HEADERS_ADDED,
+    FACT_UNHANDLED,
+)
 from workers.convert.grammar import Call, IfStatement, format_expression
 from workers.convert.idioms import find_unconverted_actions, is_called_conditionally
 from workers.convert.mappings import (
@@ -57,6 +63,7 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
         return reject_call(
             scope, call, "only the request route can authenticate", SEVERITY_SECURITY
         )
+    report_ignored_changes(scope, call)
     given = _challenge_arguments(scope, call)
     checks_at = {"auth_check": 2, "pv_auth_check": 3}.get(call.name)
     if checks_at is None or argument_text(scope, call, checks_at) != "1":
@@ -64,7 +71,18 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
     if password := password_argument(scope, call):
         given.append(f"password={password}")
     scope.emit_line(f'user = request.values["user"] = await request.authorize({", ".join(given)})')
+    scope.rc = AUTH_FAILURE_CODE
     return AUTHENTICATED
+
+
+def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
+    """Report earlier statements that a response which sipherd builds itself does not reflect."""
+    if scope.path.kinds_with_fact(FACT_REPLY_HEADERS_ADDED):
+        text = f"{call.name}() responds without the headers from append_to_reply()"
+        scope.add_report_note(text, SEVERITY_ROUTING)
+    if scope.path.kinds_with_fact(FACT_CHANGES_APPLIED):
+        text = f"{call.name}() reads the received request, even after msg_apply_changes()"
+        scope.add_report_note(text, SEVERITY_ROUTING)
 
 
 def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
@@ -87,6 +105,7 @@ def report_rejected_request(scope: TranslationScope) -> None:
 
 
 def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
+    report_ignored_changes(scope, call)
     if scope.path.kinds_with_fact(FACT_UNHANDLED):
         scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
     scope.add_facts(removed=[FACT_UNHANDLED, FACT_AUTH_REJECTED])
@@ -148,6 +167,8 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
     if not re.fullmatch(r"\d+|\$.*", text):
         return reject_call(scope, call, "sipherd has one table of addresses", SEVERITY_SECURITY)
     given = text if text.isdigit() else as_int(translate_argument(scope, call.arguments[0])).text
+    if IS_KAMAILIO_KEY in scope.constants and not re.fullmatch(r"[1-9]\d*", given):
+        given = f"({given}) or -1"  # group 0 would match every group
     output = scope.modparam("permissions.peer_tag_avp")
     if call.name.startswith("check_"):  # OpenSIPS' functions have an output and a pattern
         at = 4 if call.name == "check_address" else 1

@@ -34,7 +34,11 @@ from workers.convert.code import (
     regex_literal,
     str_literal,
 )
-from workers.convert.flow_state import FACT_MULTIPLE_BRANCHES, methods_tested_by_condition
+from workers.convert.flow_state import (
+    FACT_MULTIPLE_BRANCHES,
+    FACT_ROUTE_UNCHECKED,
+    methods_tested_by_condition,
+)
 from workers.convert.grammar import OMITTED_ARGUMENT, Call
 from workers.convert.mappings import (
     SEVERITY_MINOR,
@@ -208,9 +212,13 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
     if name.lower() == "route" and message == "request":
         scope.constants[CHECKS_PRELOADED_ROUTE] = ""
         scope.emit_line("request.remove_routes()")
+        scope.add_facts(removed=[FACT_ROUTE_UNCHECKED])
         return PythonExpression('"Route" in request.received.headers', BOOL, COMPARISON_PRECEDENCE)
     if _is_managed_header(name):
         return reject_call(scope, call, _MANAGED_HEADER_NOTE)
+    if not re.fullmatch(r"[\w.-]+|.*\$.*", name):
+        scope.add_report_note(f"{name} is not a header name, so nothing is removed", SEVERITY_MINOR)
+        return FALSE
     code = text_argument(scope, call).text
     is_added = name.lower() not in _removed_header_names(scope.script_text) or any(
         scope.path.kinds_with_fact(ADDED_HEADER_FACT_PREFIX + each) for each in ("*", name.lower())

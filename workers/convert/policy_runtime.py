@@ -14,12 +14,12 @@ from workers.convert.value_runtime import is_within, name_addr, uri_part
 
 # fmt: off
 __all__ = [
-    "append_branch", "branch_targets", "change_host", "current_target", "destination_uri",
-    "failure", "find_contacts", "fix_nated_sdp", "header_pairs", "insert_header", "is_first_hop",
-    "is_myself", "is_nat_contact", "lookup", "media_options", "missing", "nat_test", "next_gateway",
-    "redirect_contacts", "relay", "relay_with_routes", "remove_received", "rtpengine_options",
-    "select_gateways", "set_dialog_timeout", "set_outbound_proxy", "set_relay_option",
-    "set_send_socket", "take_targets",
+    "append_branch", "auth_error", "branch_targets", "change_host", "current_target",
+    "destination_uri", "failure", "find_contacts", "fix_nated_sdp", "header_pairs", "insert_header",
+    "is_first_hop", "is_myself", "is_nat_contact", "lookup", "media_options", "missing", "nat_test",
+    "next_gateway", "redirect_contacts", "relay", "relay_with_routes", "remove_received",
+    "rtpengine_options", "select_gateways", "set_dialog_timeout", "set_outbound_proxy",
+    "set_relay_option", "set_send_socket", "take_targets",
 ]
 # fmt: on
 if TYPE_CHECKING:
@@ -289,6 +289,13 @@ def is_myself(request: sipherd.Request, text: str) -> bool:
         return request.is_local_host(text) or request.is_local(uri)
     except ValueError:
         return False
+
+
+def auth_error(request: sipherd.Request) -> int:
+    """Return the code of a failed authentication. An unknown user counts as a wrong password."""
+    no_credentials, other_error = (-5, -1) if IS_KAMAILIO else (-4, -5)
+    codes = {"": no_credentials, "password": -2, "other user": -8}
+    return codes.get(request.refused_by, other_error)
 
 
 def is_first_hop(request: sipherd.Request, reply: sipherd.Reply) -> bool:

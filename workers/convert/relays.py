@@ -22,6 +22,7 @@ from workers.convert.code import (
     as_int,
     as_str,
     constant_number,
+    logical_and,
     negate_expression,
 )
 from workers.convert.destinations import (
@@ -39,6 +40,7 @@ from workers.convert.flow_state import (
     FACT_NEXT_HOP_SET,
     FACT_RELAY_AWAITED,
     FACT_RELAYED,
+    FACT_ROUTE_UNCHECKED,
     FACT_SEND_SOCKET_SET,
     FACT_TARGET_CHANGED,
     FACT_UNHANDLED,
@@ -48,8 +50,10 @@ from workers.convert.grammar import Call, IfStatement, format_expression
 from workers.convert.identity import report_rejected_request
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.matching import build_status_test
+from workers.convert.messages import build_initial_request_test
 from workers.convert.scope import (
     BRANCH_CONTEXT,
+    CHECKS_PRELOADED_ROUTE,
     DEFAULT_REPLY_ROUTE,
     FAILURE_CONTEXT,
     FLAG_EFFECT,
@@ -99,6 +103,7 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.skip("Kamailio does not relay again to an unchanged destination")
         return FALSE
     report_rejected_request(scope)
+    _ignore_preloaded_route(scope)
     _emit_timeout_avps(scope)
     emit_cdr_fields(scope)
     armed = {kind: _enter_armed_routes(scope, kind) for kind in _ARMED_ROUTE_KEYS}
@@ -137,6 +142,21 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
         ],
     )
     return is_allowed
+
+
+def _ignore_preloaded_route(scope: TranslationScope) -> None:
+    """Emit code that keeps a relay from following a Route that the script has not looked at.
+
+    If no path of the script looks at it, the main route rejects such requests instead.
+    """
+    if CHECKS_PRELOADED_ROUTE in scope.constants and scope.path.kinds_with_fact(
+        FACT_ROUTE_UNCHECKED
+    ):
+        test = build_initial_request_test(scope)
+        if scope.is_variable_assigned("follows_route"):
+            test = logical_and(test, negate_expression(scope.read_variable("follows_route")))
+        scope.emit_guarded(test, "request.remove_routes()")
+        scope.add_facts(removed=[FACT_ROUTE_UNCHECKED])
 
 
 def _build_repeated_relay_test(scope: TranslationScope) -> PythonExpression:

@@ -32,7 +32,7 @@ from workers.convert.flow_state import (
     FACT_UNHANDLED,
 )
 from workers.convert.grammar import Call, format_expression
-from workers.convert.identity import report_rejected_request
+from workers.convert.identity import report_ignored_changes, report_rejected_request
 from workers.convert.layout import IfNode, LineNode
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.matching import build_method_test
@@ -88,6 +88,7 @@ def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `options_reply()`, which only responds to an OPTIONS request without a user."""
+    report_ignored_changes(scope, call)
     has_no_user = PythonExpression("not request.uri.user", BOOL, NOT_PRECEDENCE)
     test = logical_and(build_method_test(scope, {"OPTIONS"}), has_no_user)
     headers = '{"Accept": "*/*", "Accept-Encoding": "", "Accept-Language": "en"}'
@@ -144,10 +145,7 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
         modes = enumerate(("off", "lazy", "strict"))
         mode = next((each for at, each in modes if re.search(f"p{at}|path-{each}", flags)), "none")
         scope.constants["[registrar] path_mode"] = f'"{mode}"'
-    if scope.path.kinds_with_fact(FACT_REPLY_HEADERS_ADDED):
-        scope.add_report_note(
-            "save() responds without the headers from append_to_reply()", SEVERITY_ROUTING
-        )
+    report_ignored_changes(scope, call)
     report_rejected_request(scope)
     scope.add_facts(removed=[FACT_UNHANDLED])
     return PythonExpression("request.save()", BOOL)

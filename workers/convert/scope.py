@@ -540,6 +540,6 @@ RESERVED_NAMES: Final = frozenset(
         "request reply server sipherd on_request every_reply answer result found text user"
         " on_failure on_reply on_branch destination branches gateway gateways resource"
         " relay_options"
-        " first_attempt is_serial drop_branch relayed reply_headers media"
+        " first_attempt is_serial drop_branch relayed follows_route reply_headers media"
     )
 ).union(HELPER_SOURCES, IMPORTS, kwlist, dir(builtins))

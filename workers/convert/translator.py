@@ -334,7 +334,8 @@ class RouteTranslator(TranslationScope):
             return
         if statement.kind in ("drop", "exit") or number == 0 or is_last:
             self.emit_side_effects(code)
-            self.translate_exit(statement.kind == "drop")
+            is_core_reply = self.function.name == DEFAULT_REPLY_ROUTE
+            self.translate_exit(statement.kind == "drop" or (is_core_reply and number == 0))
             return
         if number is None and not isinstance(value, Call):  # 0 ends the script
             self._exit_if_zero(self._store_result(code))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from sipherd.testing import PolicyKit
 from tests.support.convert.conversion import convert_text
 from tests.support.convert.oracle.converted import list_decisions
 from workers.convert.code import PythonExpression, is_side_effect_free
@@ -88,3 +89,23 @@ def test_unknown_call_counts_as_a_side_effect():
     assert is_side_effect_free(PythonExpression('text_of(request.headers.get("await f()"))'))
     assert not is_side_effect_free(PythonExpression("text_of(request.anything())"))
     assert not is_side_effect_free(PythonExpression("anything(reply)"))
+
+
+def test_wrong_passwords_are_counted_but_first_challenges_are_not(tmp_path):
+    script = """#!KAMAILIO
+    alias=example.com
+    modparam("htable", "htable", "wrong=>initval=0")
+    request_route {
+        if ($sht(wrong=>$si) > 1) { sl_send_reply("403", "Locked"); exit; }
+        if (!auth_check("$fd", "subscriber", "1")) {
+            if ($rc == -2) $var(count) = $shtinc(wrong=>$si);
+            auth_challenge("$fd", "1");
+            exit;
+        }
+        sl_send_reply("200", "OK");
+    }"""
+    convert_text(tmp_path, script, "kamailio.cfg")
+    kit = PolicyKit(settings=tmp_path / "sipherd.toml", users={"alice": "right"})
+    passwords = ["right", "right", "right", "wrong", "wrong", "right"]
+    sent = [kit.request("MESSAGE", "sip:1@example.com", password=each)[-1] for each in passwords]
+    assert [each.line[:3] for each in sent] == ["200", "200", "200", "407", "407", "403"]
