@@ -40,11 +40,12 @@ class TollFraudGuard(Feature):
         self.record_wait = RecordWait()
 
     def on_in_dialog_request(self, relay: Relay, policy: Handler) -> Handler:
-        """Identify the sender of a REFER, and drop a re-INVITE that must wait for its record."""
-        lacks_record = relay.invite and needs_record_from_peer(relay)
+        """Identify the sender of a REFER, and drop a request that must wait for its record."""
+        is_refer = _is_refer(relay.message)
+        lacks_record = (relay.invite or is_refer) and needs_record_from_peer(relay)
         if lacks_record and self.record_wait.must_wait(relay.message, relay.worker.now):
             return drop_until_retransmitted
-        return partial(identify_refer_sender, policy) if _is_refer(relay.message) else policy
+        return partial(identify_refer_sender, policy) if is_refer else policy
 
     def before_relay(self, request: Any, targets: list[Target] | None) -> None:
         """Reject a REFER whose sender may not send it to these targets."""

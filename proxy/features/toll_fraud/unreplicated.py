@@ -1,4 +1,4 @@
-"""Re-INVITEs to a gateway for a call whose dialog record has not been replicated to this node.
+"""REFERs, and re-INVITEs to a gateway, for a call whose record has not been replicated here.
 
 Without the record, a Request-URI with a number cannot be told from an attempt to dial, and is
 denied (destinations.py). Such a request therefore first waits for the record (record_wait.py).
@@ -20,7 +20,7 @@ from proxy.shm.cluster_page import PEERS_IN_SYNC
 
 
 def needs_record_from_peer(relay: Relay) -> bool:
-    """Return True if a re-INVITE over UDP would be denied for lack of a record that a peer has."""
+    """Return True if a re-INVITE or REFER over UDP would be denied for lack of a peer's record."""
     message, tracker = relay.message, relay.worker.dialogs
     if tracker is None or not tracker.store.rules.replicated or relay.source.transport:
         return False
@@ -35,7 +35,7 @@ def needs_record_from_peer(relay: Relay) -> bool:
     elif tracker.store.peer_state() == PEERS_IN_SYNC:
         return False
     try:
-        return is_dialling_protected(relay, target_for_request_uri(relay))
+        return not relay.invite or is_dialling_protected(relay, target_for_request_uri(relay))
     except BadMessage:  # forwarding rejects it
         return False
 
