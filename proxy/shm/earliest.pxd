@@ -1,12 +1,14 @@
 cimport cython
 from libc.stdint cimport uint32_t, uint64_t
 
+from proxy.shm.packed cimport get_u32
 from proxy.shm.table cimport SharedHashTable
 
 cdef uint64_t _NEVER
 cdef uint32_t _MAX_CHAIN_LENGTH
-cdef size_t _SLOT_NEXT_OFFSET, _SLOT_EXPIRY_OFFSET
+cdef size_t _SLOT_NEXT_OFFSET, _SLOT_EXPIRY_OFFSET, _EXPIRY_BYTES
 
-@cython.locals(bucket=Py_ssize_t, end=Py_ssize_t, first=uint64_t, expires_at=uint64_t, at=size_t,
-               steps=uint32_t)
+@cython.locals(bucket=Py_ssize_t, end=Py_ssize_t, first=uint64_t, heads=bytes, at=Py_ssize_t)
 cpdef tuple earliest_expiry(SharedHashTable table, Py_ssize_t cursor, Py_ssize_t limit)
+@cython.locals(first=uint64_t, at=size_t, steps=uint32_t)
+cdef uint64_t _earliest_in_bucket(SharedHashTable table, uint32_t bucket) except? 1

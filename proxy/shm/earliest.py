@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import cython
+
 from proxy.shm import layout
 from proxy.shm.table import SharedHashTable
+
+if not cython.compiled:
+    from proxy.shm.words import get_u32
 
 NEVER = 0xFFFF_FFFF_FFFF_FFFF
 _NEVER = NEVER
 _MAX_CHAIN_LENGTH = layout.MAX_CHAIN_LENGTH
 _SLOT_NEXT_OFFSET = layout.SLOT_NEXT_OFFSET
 _SLOT_EXPIRY_OFFSET = layout.SLOT_EXPIRY_OFFSET
+_EXPIRY_BYTES = 8
 
 
 def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[int, int]:
@@ -22,15 +28,23 @@ def earliest_expiry(table: SharedHashTable, cursor: int, limit: int) -> tuple[in
     end = min(bucket + limit, table.bucket_mask + 1)
     first = _NEVER
     while bucket < end:
-        at = table.slabs.follow_link(table.bucket_head_offset(bucket))
-        steps = 0
-        while at != 0 and steps < _MAX_CHAIN_LENGTH:
-            if table.slabs.slot_size(at) == 0:
-                return 0, 0  # corrupt chain: trigger a sweep, which repairs it
-            expires_at = table.arena.u64(at + _SLOT_EXPIRY_OFFSET)
-            if expires_at < first:
-                first = expires_at
-            steps += 1
-            at = table.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
-        bucket += 1
+        heads = table.prefetch_buckets(bucket, end, _EXPIRY_BYTES)
+        for at in range(0, len(heads), 4):
+            if get_u32(heads, at):
+                first = min(first, _earliest_in_bucket(table, bucket))
+            bucket += 1
     return first, 0 if bucket > table.bucket_mask else bucket
+
+
+def _earliest_in_bucket(table: SharedHashTable, bucket: int) -> int:
+    """Return a bucket's earliest expiry time; 0 if it is corrupt, so that a sweep repairs it."""
+    first = _NEVER
+    at = table.slabs.follow_link(table.bucket_head_offset(bucket))
+    steps = 0
+    while at != 0 and steps < _MAX_CHAIN_LENGTH:
+        if table.slabs.slot_size(at) == 0:
+            return 0
+        first = min(first, table.arena.u64(at + _SLOT_EXPIRY_OFFSET))
+        steps += 1
+        at = table.slabs.follow_link(at + _SLOT_NEXT_OFFSET)
+    return first

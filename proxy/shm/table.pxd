@@ -3,6 +3,7 @@ from libc.stdint cimport int64_t, uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena
 from proxy.shm.chains cimport HashChains
+from proxy.shm.packed cimport get_u32
 
 cdef unsigned long long _MASK32
 cdef uint32_t _SLOT_LIVE, _MAX_CHAIN_LENGTH
@@ -25,21 +26,23 @@ cdef class SharedHashTable(HashChains):
     @cython.locals(hash32="uint32_t", at="size_t", epoch_at="size_t", epoch="uint32_t",
                    attempt="int", key_length="size_t", length="size_t", payload="bytes")
     cpdef bytes read(self, bytes key)
-    @cython.locals(key="bytes", hash32="uint32_t")
+    @cython.locals(key="bytes", hash32="uint32_t", head="uint32_t")
     cpdef int prefetch(self, list keys) except -1
+    @cython.locals(count="Py_ssize_t", heads="bytes", index="Py_ssize_t")
+    cpdef bytes prefetch_buckets(self, Py_ssize_t bucket, Py_ssize_t end, size_t size)
     @cython.locals(at="size_t")
-    cdef int _prefetch_bucket(self, uint32_t bucket) except -1
+    cdef int _prefetch_record(self, size_t reference, size_t size) except -1
     @cython.locals(hash32="uint32_t", stripe_at="size_t")
     cpdef bint commit(self, bytes key, uint64_t stamp, bytes payload, uint64_t expires_at,
                       uint32_t units) except -1
     cpdef int set_legacy_timestamp(self, uint64_t now) except -1
     cpdef uint64_t expires_at(self, bytes key) except? 0
-    @cython.locals(bucket="Py_ssize_t", end="Py_ssize_t", warmed="Py_ssize_t")
+    @cython.locals(bucket="Py_ssize_t", end="Py_ssize_t", heads="bytes", at="Py_ssize_t")
     cpdef tuple scan(self, Py_ssize_t cursor, Py_ssize_t limit)
     cpdef list scan_bucket(self, uint32_t bucket)
     @cython.locals(bucket="uint32_t")
     cpdef list scan_stripe(self, uint32_t stripe)
-    @cython.locals(bucket="Py_ssize_t", end="Py_ssize_t")
+    @cython.locals(bucket="Py_ssize_t", end="Py_ssize_t", heads="bytes", at="Py_ssize_t")
     cpdef tuple scan_expired(self, uint64_t now, Py_ssize_t cursor, Py_ssize_t limit)
     @cython.locals(at="size_t", stripe_at="size_t")
     cdef bytes _read_locked(self, bytes key, uint32_t hash32)

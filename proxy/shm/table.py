@@ -49,10 +49,15 @@ timekeeper) frees it, and also recovers abandoned locks that no other process ha
 
 from __future__ import annotations
 
+import cython
+
 from proxy.errors import TableFull
 from proxy.shm import layout
 from proxy.shm.arena import Arena
 from proxy.shm.chains import HashChains
+
+if not cython.compiled:
+    from proxy.shm.words import get_u32
 
 _MASK32 = 0xFFFFFFFF  # Cython would compile a literal this large to a Python int
 _SLOT_LIVE = layout.SLOT_LIVE
@@ -79,7 +84,7 @@ _LEGACY_TIMESTAMP_OFFSET = layout.CUSTOM_HEADER_OFFSET + 32
 _CORRUPT_CHAIN = 1  # sentinel: never a valid slot offset
 _MAX_LOCK_FREE_READS = 100
 _PREFETCH_BYTES = 7 * _CACHE_LINE_BYTES  # bytes prefetched per record; enough for most
-_PREFETCH_BUCKETS = 32  # buckets prefetched together
+_PREFETCH_BUCKETS = 96  # buckets prefetched together
 
 
 class SharedHashTable(HashChains):
@@ -144,14 +149,28 @@ class SharedHashTable(HashChains):
             self.arena.prefetch(self.stripe_lock_offset(hash32), _CACHE_LINE_BYTES)
             self.arena.prefetch(self.bucket_head_offset(hash32), 4)
         for key in keys:
-            self._prefetch_bucket(self.hash_key(key))
+            head = self.arena.u32(self.bucket_head_offset(self.hash_key(key)))
+            self._prefetch_record(head, _PREFETCH_BYTES)
         return 0
 
-    def _prefetch_bucket(self, bucket: int) -> int:
-        """Prefetch the first record of a bucket, which is usually the only one."""
-        at = self.slabs.follow_link(self.bucket_head_offset(bucket))
-        if at != 0 and at <= self.arena.size - _PREFETCH_BYTES:
-            self.arena.prefetch(at, _PREFETCH_BYTES)
+    def prefetch_buckets(self, bucket: int, end: int, size: int) -> bytes:
+        """Return the u32 heads of the next buckets before `end`, for a scan; 0 means empty.
+
+        `size` bytes of each bucket's first record, usually the only one, are prefetched. A scan
+        would otherwise wait for one cache miss per record.
+        """
+        count = min(end - bucket, _PREFETCH_BUCKETS)
+        heads = self.arena.copy(self.bucket_head_offset(bucket), 4 * count)
+        for index in range(count):
+            self._prefetch_record(get_u32(heads, 4 * index), size)
+        return heads
+
+    def _prefetch_record(self, reference: int, size: int) -> int:
+        """Prefetch the header of the slot that a link refers to, if any, and `size` more bytes."""
+        at = reference << 5
+        if at != 0 and at + _SLOT_EXPIRY_OFFSET + size <= self.arena.size:
+            self.arena.prefetch(at, 1)
+            self.arena.prefetch(at + _SLOT_EXPIRY_OFFSET, size)
         return 0
 
     def commit(
@@ -187,15 +206,15 @@ class SharedHashTable(HashChains):
         found: list[tuple[bytes, bytes]] = []
         bucket = cursor
         end = min(bucket + 16 * limit + 64, self.bucket_mask + 1)
-        warmed = bucket
         while bucket < end and len(found) < limit:
-            if bucket == warmed:
-                while warmed < end and warmed < bucket + _PREFETCH_BUCKETS:
-                    self._prefetch_bucket(warmed)
-                    warmed += 1
-            for row in self._read_bucket(bucket, False, 0):
-                found.append((row[0], row[1]))
-            bucket += 1
+            heads = self.prefetch_buckets(bucket, end, _PREFETCH_BYTES)
+            for at in range(0, len(heads), 4):
+                if get_u32(heads, at):
+                    if len(found) >= limit:
+                        break
+                    for row in self._read_bucket(bucket, False, 0):
+                        found.append((row[0], row[1]))
+                bucket += 1
         return found, 0 if bucket > self.bucket_mask else bucket
 
     def scan_bucket(self, bucket: int) -> list[tuple[bytes, bytes]]:
@@ -222,10 +241,15 @@ class SharedHashTable(HashChains):
         bucket = cursor
         end = min(bucket + 64 * limit + 1024, self.bucket_mask + 1)
         while bucket < end and len(found) < limit:
-            if self._may_have_expired(bucket, now):
-                for row in self._read_bucket(bucket, True, now):
-                    found.append(row[0])
-            bucket += 1
+            heads = self.prefetch_buckets(bucket, end, _CACHE_LINE_BYTES)
+            for at in range(0, len(heads), 4):
+                if get_u32(heads, at) and self._may_have_expired(bucket, now):
+                    if len(found) >= limit:
+                        break
+                    for row in self._read_bucket(bucket, True, now):
+                        found.append(row[0])
+                bucket += 1
+        self.prefetch(found)  # the calling code reads or deletes these records next
         return found, 0 if bucket > self.bucket_mask else bucket
 
     # -- statistics ------------------------------------------------------------------------------
