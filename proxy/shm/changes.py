@@ -104,6 +104,7 @@ class ChangeRing:
             raise ShmError(f"a change ring of {units} units is not possible: a power of two >= 64")
         total = _RING_DATA_OFFSET + units * _RING_UNIT_BYTES
         arena = layout.allocate_shared_file(path, total)
+        arena.cache_as_single_pages()
         arena.put_u64(_RING_HEAD_OFFSET, units)  # puts never-written units before every position
         layout.write_header(arena, KIND, LAYOUT, (units,))
         return ChangeRing(arena)

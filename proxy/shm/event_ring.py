@@ -59,6 +59,7 @@ class EventRing:
     def create(path: str | None, size: int) -> EventRing:
         """Create an empty ring in a file of `size` bytes."""
         ring = EventRing(layout.allocate_shared_file(path, size))
+        ring.arena.cache_as_single_pages()
         ring.arena.put_u64(_RING_HEAD_OFFSET, ring.size)  # position 0 is reserved to mean "none"
         ring.arena.put_u64(_OLDEST_POSITION_OFFSET, ring.size)
         layout.write_header(ring.arena, KIND, LAYOUT, ())

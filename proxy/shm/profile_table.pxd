@@ -2,6 +2,7 @@ cimport cython
 from libc.stdint cimport int64_t, uint32_t, uint64_t
 
 from proxy.shm.arena cimport Arena, hash64
+from proxy.shm.packed cimport get_u32
 
 cdef uint64_t _MASK32
 cdef size_t _CACHE_LINE_BYTES, _LOCK_STRIPE_COUNT, _LOCK_STRIPES_OFFSET, _GROUP_INDEX_OFFSET
@@ -68,13 +69,16 @@ cdef class ProfileTable:
                      uint64_t now) except -1
     @cython.locals(group=int64_t, found=list, member=uint32_t, at=size_t)
     cdef list _member_offsets(self, bytes key)
-    @cython.locals(length=size_t, mask=uint32_t, step=uint32_t, group=uint32_t, at=size_t)
+    @cython.locals(mask=uint32_t, first=uint32_t, before_wrap=uint32_t, hashes=bytes,
+                   p="const unsigned char *", step=uint32_t)
     cdef int64_t _find_group(self, bytes key, uint32_t hash32) except -2
+    @cython.locals(at=size_t)
+    cdef bint _is_group(self, uint32_t group, bytes key, uint32_t hash32) except -1
     @cython.locals(mask=uint32_t, step=uint32_t, group=uint32_t, at=size_t)
     cdef int64_t _create_group(self, bytes key, uint32_t hash32) except -1
     @cython.locals(at=size_t)
     cdef bint _release_if_empty(self, uint32_t group, uint64_t now) except -1
-    @cython.locals(mask=uint32_t, step=uint32_t, member=uint32_t, first=uint64_t)
+    @cython.locals(mask=uint32_t, step=uint32_t, member=uint32_t, first=uint64_t, at=size_t)
     cdef int64_t _claim_member_slot(self, uint32_t group, bytes did) except -1
     @cython.locals(mask=uint32_t, step=uint32_t, member=uint32_t, first=uint64_t, at=size_t)
     cdef int64_t _find_member(self, uint32_t group, bytes did) except -2

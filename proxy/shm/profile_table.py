@@ -8,10 +8,15 @@ whole table is rebuilt from the dialogs at every start.
 
 from __future__ import annotations
 
+import cython
+
 from proxy.errors import ShmError, TableFull
 from proxy.limits import bounds
 from proxy.shm import layout
 from proxy.shm.arena import Arena, hash64
+
+if not cython.compiled:
+    from proxy.shm.words import get_u32
 
 KIND = b"profiles"
 LAYOUT = "stripe 64: lock op group member before; index 4; group 256: count key remotes; member 32"
@@ -74,7 +79,6 @@ class ProfileTable:
         members = _round_up_to_power_of_two(max(members, _MAX_MEMBER_PROBES))
         size = _GROUP_INDEX_OFFSET + groups * (4 + _GROUP_BYTES) + members * _MEMBER_SLOT_BYTES
         arena = layout.allocate_shared_file(path, size)
-        arena.cache_as_single_pages()
         for stripe in range(_LOCK_STRIPE_COUNT):
             arena.init_lock(_LOCK_STRIPES_OFFSET + stripe * _CACHE_LINE_BYTES)
         layout.write_header(arena, KIND, LAYOUT, (groups, members), seed=seed)
@@ -421,17 +425,29 @@ class ProfileTable:
 
     def _find_group(self, key: bytes, hash32: int) -> int:
         """Return the table index of a dialog profile with one value, or `NO_GROUP` if absent."""
-        length = len(key)
         mask = self.groups - 1
+        first = hash32 & mask
+        if self._is_group(first, key, hash32):
+            return first
+        # Freed entries leave no tombstones, so an absent key needs all probes. Copy them at once.
+        before_wrap = min(_MAX_GROUP_PROBES, self.groups - first)
+        hashes = self.arena.copy(_GROUP_INDEX_OFFSET + 4 * first, 4 * before_wrap)
+        if before_wrap < _MAX_GROUP_PROBES:
+            hashes += self.arena.copy(_GROUP_INDEX_OFFSET, 4 * (_MAX_GROUP_PROBES - before_wrap))
+        p = hashes
         for step in range(_MAX_GROUP_PROBES):
-            group = (hash32 + step) & mask
-            if self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) == hash32:
-                at = self.groups_offset + group * _GROUP_BYTES
-                if self.arena.u32(at + _KEY_LENGTH_OFFSET) == length and self.arena.equals(
-                    at + _PROFILE_KEY_OFFSET, key
-                ):
-                    return group
+            if get_u32(p, 4 * step) == hash32 and self._is_group(first + step & mask, key, hash32):
+                return first + step & mask
         return NO_GROUP
+
+    def _is_group(self, group: int, key: bytes, hash32: int) -> bool:
+        """Return True if the entry at the index `group` is that of `key`."""
+        at = self.groups_offset + group * _GROUP_BYTES
+        return (
+            self.arena.u32(_GROUP_INDEX_OFFSET + 4 * group) == hash32
+            and self.arena.u32(at + _KEY_LENGTH_OFFSET) == len(key)
+            and self.arena.equals(at + _PROFILE_KEY_OFFSET, key)
+        )
 
     def _create_group(self, key: bytes, hash32: int) -> int:
         """Create the entry for a dialog profile with one value (`key`) and return its index.
@@ -480,10 +496,10 @@ class ProfileTable:
         first = hash64(did, self.seed ^ group)
         for step in range(_MAX_MEMBER_PROBES):
             member = (first + step) & mask
-            if self.arena.compare_swap_u32(
-                self.members_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_GROUP_OFFSET,
-                0,
-                _SLOT_RESERVED_BIT | (group + 1),
+            at = self.members_offset + member * _MEMBER_SLOT_BYTES + _MEMBER_GROUP_OFFSET
+            # Read first: a read fault maps the neighbouring pages too, and a write fault does not.
+            if self.arena.u32(at) == 0 and self.arena.compare_swap_u32(
+                at, 0, _SLOT_RESERVED_BIT | (group + 1)
             ):
                 return member
         raise TableFull(f"{self.arena.path} has no room for one more member")

@@ -1,6 +1,7 @@
 """The shared files for dialog tracking: the persistent dialog table and the profile table.
 
-The profile table is rebuilt from the dialogs at every start.
+The profile table is rebuilt from the dialogs at every start, so it is kept in anonymous memory.
+In a file, nearly every call would cause a write fault after the kernel's writeback.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from workers.tables.opening import (
 from workers.tables.persistent import open_persistent_table
 
 DIALOGS_FILE: Final = "dialogs.table"
-PROFILES_FILE: Final = "profiles.table"
+PROFILES_FILE: Final = "profiles.table"  # its name in an in-place upgrade
 SCAN_BATCH_SIZE: Final = 1_000
 
 
@@ -55,6 +56,7 @@ def _open_dialogs(opening: SharedFileOpenContext) -> DialogTable | None:
     table = open_persistent_table(
         opening, DIALOGS_FILE, DialogTable, settings.capacity, _packed_dialog_counts
     )
+    table.arena.cache_as_single_pages()
     table.begin_id_epoch(int(time.time()))
     table.set_hash_size(opensips_hash_size(settings))
     SteadyClock(table).start(wall_ms(), monotonic_ms())
@@ -92,7 +94,7 @@ def _open_profiles(opening: SharedFileOpenContext) -> ProfileTable | None:
     divided = gateway_quota_cluster_id(config) > 0
     both += divided
     profiles = ProfileTable.create(
-        opening.delete_and_get_path(PROFILES_FILE),
+        None,
         MAX_GATEWAYS * (1 + divided) + values * capacity * 3 // 2,
         both * capacity * 2,
         seed=secrets.randbits(63),
