@@ -1,7 +1,7 @@
 cimport cython
 
 from proxy.dialog.fields cimport (
-    copy_with_extension, copy_with_extensions, has_profile, list_profile_keys,
+    copy_with_extension, has_profile, list_profile_keys, mutable_copy_with_extension,
     mutable_copy_with_profile, read_extension,
 )
 from proxy.dialog.record cimport (
@@ -42,7 +42,7 @@ cdef class Dialog:
     cpdef bytes extension(self, bytes name)
     cpdef bytes variable(self, bytes name)
     cpdef list profiles(self)
-    @cython.locals(payload=bytes, _=int)
+    @cython.locals(payload=bytes, draft=bytearray, _=int)
     cpdef set_extension(self, bytes name, bytes value)
     cpdef stage_extension(self, bytes name, bytes value)
     @cython.locals(store=DialogStore, key=bytes, payload=bytes, is_full=bint, is_final=bint,
@@ -73,7 +73,8 @@ cdef class Dialog:
     @cython.locals(draft=bytearray, _=int, state=int, p="const unsigned char *",
                    inferred="unsigned int")
     cpdef bint end(self, int event, int reason, int code, unsigned int flags=*) except *
-    @cython.locals(store=DialogStore, payload=bytes, stamp="unsigned long long")
+    @cython.locals(store=DialogStore, payload=bytes, stamp="unsigned long long", name=bytes,
+                   value=bytes, changed=bytearray)
     cdef bint _commit(self, bytearray draft) except *
     @cython.locals(stamp="unsigned long long", found=bytes, leg=Py_ssize_t, tag=bytes)
     cdef bint _reload(self) except -1

@@ -16,9 +16,9 @@ from proxy.dialog.clock_steps import ANSWER_STEP_FIELD, END_STEP_FIELD, encode_c
 from proxy.dialog.decoded import DialogRecord, decode, encode
 from proxy.dialog.fields import (
     copy_with_extension,
-    copy_with_extensions,
     has_profile,
     list_profile_keys,
+    mutable_copy_with_extension,
     mutable_copy_with_profile,
     read_extension,
 )
@@ -403,8 +403,9 @@ class Dialog:
     def set_extension(self, name: bytes, value: bytes) -> None:
         """Store one extension field, unless it already has this value; empty removes it."""
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            payload = copy_with_extension(self.encoded_record, name, value)
-            if payload is self.encoded_record or self._commit(mutable_copy(payload)):
+            payload = self.encoded_record
+            draft = mutable_copy_with_extension(payload, len(payload), name, value)
+            if draft is None or self._commit(draft):
                 return
 
     def stage_extension(self, name: bytes, value: bytes) -> None:
@@ -514,7 +515,9 @@ class Dialog:
         if self.stamp == UNREPLICATED:
             return True
         if self.pending_extensions is not None:
-            draft = mutable_copy(copy_with_extensions(frozen_copy(draft), self.pending_extensions))
+            for name, value in self.pending_extensions.items():
+                changed = mutable_copy_with_extension(draft, len(draft), name, value)
+                draft = draft if changed is None else changed
         if store.clock_step_ms():
             draft = self._with_clock_step(draft)
         payload = store.with_new_version(draft, dialog_record_version(self.encoded_record))

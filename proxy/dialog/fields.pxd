@@ -11,9 +11,13 @@ cdef bytes EMPTY_BYTES
 
 @cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t)
 cpdef bytes read_extension(bytes payload, bytes name)
-@cython.locals(p="const unsigned char *", start=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t,
-               old_end=Py_ssize_t, old_value_at=Py_ssize_t)
+@cython.locals(draft=bytearray)
 cpdef bytes copy_with_extension(bytes payload, bytes name, bytes value)
+@cython.locals(start=Py_ssize_t, end=Py_ssize_t, at=Py_ssize_t, old_end=Py_ssize_t,
+               old_value_at=Py_ssize_t)
+cpdef bytearray mutable_copy_with_extension(
+    const unsigned char *p, Py_ssize_t size, bytes name, bytes value
+)
 @cython.locals(name=bytes, value=bytes)
 cpdef bytes copy_with_extensions(bytes payload, dict values)
 @cython.locals(p="const unsigned char *", at=Py_ssize_t, end=Py_ssize_t, following=Py_ssize_t)
@@ -23,11 +27,11 @@ cpdef bytearray mutable_copy_with_profile(bytes payload, bytes name, bytes value
 @cython.locals(p="const unsigned char *", at=Py_ssize_t, end=Py_ssize_t, following=Py_ssize_t,
                value_at=Py_ssize_t, key=bytearray, keys=list)
 cpdef list list_profile_keys(bytes payload)
-@cython.locals(p="const unsigned char *", q="unsigned char *", draft=bytearray, new_end=Py_ssize_t,
-               growth=Py_ssize_t, size=Py_ssize_t, length=Py_ssize_t, leg=Py_ssize_t)
+@cython.locals(q="unsigned char *", draft=bytearray, new_end=Py_ssize_t, growth=Py_ssize_t,
+               length=Py_ssize_t, leg=Py_ssize_t)
 cdef bytearray _splice_pair(
-    bytes payload, int field, Py_ssize_t at, Py_ssize_t old_end, bytes name, bytes value,
-    bint is_set
+    const unsigned char *p, Py_ssize_t size, int field, Py_ssize_t at, Py_ssize_t old_end,
+    bytes name, bytes value
 )
 @cython.locals(start=Py_ssize_t, before=int)
 cdef Py_ssize_t string_offset(const unsigned char *p, int field) noexcept
@@ -38,4 +42,4 @@ cdef Py_ssize_t find_pair(
 @cython.locals(value_at=Py_ssize_t, following=Py_ssize_t)
 cdef Py_ssize_t _pair_end(const unsigned char *p, Py_ssize_t at, Py_ssize_t end) except -1
 @cython.locals(end=Py_ssize_t)
-cdef Py_ssize_t _list_end(bytes payload, Py_ssize_t start) except -1
+cdef Py_ssize_t _list_end(const unsigned char *p, Py_ssize_t size, Py_ssize_t start) noexcept

@@ -36,7 +36,7 @@ def read_extension(payload: bytes, name: bytes) -> bytes:
     """Return the value of an extension field, or empty bytes if the record has none."""
     p = payload
     start = string_offset(p, EXTENSIONS)
-    end = _list_end(payload, start)
+    end = _list_end(p, len(payload), start)
     at = find_pair(p, start, end, name)
     if at == end:
         return EMPTY_BYTES
@@ -49,15 +49,8 @@ def copy_with_extension(payload: bytes, name: bytes, value: bytes) -> bytes:
 
     Return `payload` itself if the field already has this value.
     """
-    p = payload
-    start = string_offset(p, EXTENSIONS)
-    end = _list_end(payload, start)
-    at = find_pair(p, start, end, name)
-    old_end = at if at == end else _pair_end(p, at, end)
-    old_value_at = at if at == end else at + p[at] + PAIR_OVERHEAD
-    if slice_equals(p, old_value_at, old_end, value):
-        return payload
-    return frozen_copy(_splice_pair(payload, EXTENSIONS, at, old_end, name, value, len(value) > 0))
+    draft = mutable_copy_with_extension(payload, len(payload), name, value)
+    return payload if draft is None else frozen_copy(draft)
 
 
 def copy_with_extensions(payload: bytes, values: dict[bytes, bytes]) -> bytes:
@@ -65,6 +58,23 @@ def copy_with_extensions(payload: bytes, values: dict[bytes, bytes]) -> bytes:
     for name, value in values.items():
         payload = copy_with_extension(payload, name, value)
     return payload
+
+
+def mutable_copy_with_extension(
+    p: bytes | bytearray, size: int, name: bytes, value: bytes
+) -> bytearray | None:
+    """Return a mutable copy of the record `p` of `size` bytes with one extension field set.
+
+    An empty value removes the field. Return None if the field already has this value.
+    """
+    start = string_offset(p, EXTENSIONS)
+    end = _list_end(p, size, start)
+    at = find_pair(p, start, end, name)
+    old_end = at if at == end else _pair_end(p, at, end)
+    old_value_at = at if at == end else at + p[at] + PAIR_OVERHEAD
+    if slice_equals(p, old_value_at, old_end, value):
+        return None
+    return _splice_pair(p, size, EXTENSIONS, at, old_end, name, value if value else None)
 
 
 def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
@@ -84,7 +94,7 @@ def has_profile(payload: bytes, name: bytes, value: bytes) -> bool:
 def mutable_copy_with_profile(payload: bytes, name: bytes, value: bytes) -> bytearray:
     """Return a mutable copy of a record with one more dialog profile."""
     end = string_offset(payload, PROFILES + 1)
-    draft = _splice_pair(payload, PROFILES, end, end, name, value, True)
+    draft = _splice_pair(payload, len(payload), PROFILES, end, end, name, value)
     draft[AT_PROFILES] += 1
     return draft
 
@@ -107,29 +117,33 @@ def list_profile_keys(payload: bytes) -> list[bytes]:
 
 
 def _splice_pair(
-    payload: bytes, field: int, at: int, old_end: int, name: bytes, value: bytes, is_set: bool
+    p: bytes | bytearray,
+    size: int,
+    field: int,
+    at: int,
+    old_end: int,
+    name: bytes,
+    value: bytes | None,
 ) -> bytearray:
     """Return a copy of a dialog record with one name-value pair replaced, inserted or removed.
 
-    `payload[at:old_end]`, within the list `field`, is replaced by `name` and `value` if `is_set`,
-    and removed otherwise.
+    The record `p` has `size` bytes. `p[at:old_end]`, within the list `field`, is replaced by
+    `name` and `value`, or removed if `value` is None.
     """
-    p = payload
-    new_end = at + PAIR_OVERHEAD + len(name) + len(value) if is_set else at
+    new_end = at if value is None else at + PAIR_OVERHEAD + len(name) + len(value)
     growth = new_end - old_end
-    size = len(payload)
     length = get_u16(p, AT_LENGTHS + 2 * field) if size > HEADER_BYTES else 0
     if len(name) > MAX_NAME_BYTES or length + growth > MAX_LIST_BYTES:
         raise CorruptRecord("a list in a dialog record is longer than 65535 bytes")
     draft = zeroed_buffer(size + growth)
     q = draft
-    put_bytes(q, 0, payload, 0, at)
-    if is_set:
+    put_bytes(q, 0, p, 0, at)
+    if value is not None:
         q[at] = len(name)
         put_bytes(q, at + 1, name, 0, len(name))
         put_u16(q, at + 1 + len(name), len(value))
         put_bytes(q, new_end - len(value), value, 0, len(value))
-    put_bytes(q, new_end, payload, old_end, size - old_end)
+    put_bytes(q, new_end, p, old_end, size - old_end)
     put_u16(q, AT_LENGTHS + 2 * field, length + growth)
     put_u32(q, AT_LENGTH, size + growth)
     leg = HEADER_BYTES
@@ -139,7 +153,7 @@ def _splice_pair(
     return draft
 
 
-def string_offset(p: bytes, field: int) -> int:
+def string_offset(p: bytes | bytearray, field: int) -> int:
     """Return the offset of the dialog-level string with index `field`."""
     start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
     for before in range(field):
@@ -147,7 +161,7 @@ def string_offset(p: bytes, field: int) -> int:
     return start
 
 
-def find_pair(p: bytes, at: int, end: int, name: bytes) -> int:
+def find_pair(p: bytes | bytearray, at: int, end: int, name: bytes) -> int:
     """Return the offset of the pair `name` in the name-value list `p[at:end]`, or else `end`."""
     while at < end:
         following = _pair_end(p, at, end)
@@ -157,7 +171,7 @@ def find_pair(p: bytes, at: int, end: int, name: bytes) -> int:
     return end
 
 
-def _pair_end(p: bytes, at: int, end: int) -> int:
+def _pair_end(p: bytes | bytearray, at: int, end: int) -> int:
     """Return the offset after the pair at `at`; raise `CorruptRecord` if it is beyond `end`."""
     value_at = at + p[at] + PAIR_OVERHEAD
     following = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
@@ -166,7 +180,7 @@ def _pair_end(p: bytes, at: int, end: int) -> int:
     return following
 
 
-def _list_end(payload: bytes, start: int) -> int:
-    """Return the offset after the extension fields that begin at `start`."""
-    end = start + get_u16(payload, AT_LENGTHS + 2 * EXTENSIONS)
-    return end if end <= len(payload) else start  # a tombstone of 0.1.0 has the length but no data
+def _list_end(p: bytes | bytearray, size: int, start: int) -> int:
+    """Return the offset after the extension fields that begin at `start`, in `size` bytes."""
+    end = start + get_u16(p, AT_LENGTHS + 2 * EXTENSIONS)
+    return end if end <= size else start  # a tombstone of 0.1.0 has the length but no data

@@ -8,11 +8,13 @@ from proxy.sip.uri cimport Uri, uri_has_host, parse_uri
 cdef int CONTACT, RECORD_ROUTE, SIP_PORT
 cdef tuple PRIVATE_IPV6_PREFIXES
 
-@cython.locals(here=Uri, before=Uri, port=int, same_port=bint, hidden=bint)
+@cython.locals(private=Uri)
 cpdef bytes real_address_for_contact(bytes contact, bytes known_private_uri, Address source)
+@cython.locals(uri=Uri, port=int, is_source_host=bint, is_behind_nat=bint)
+cdef bytes _real_address(bytes contact, bytes private_host, int private_port, Address source)
 @cython.locals(value=bytes, port=int)
 cpdef bytes caller_real_address(Message request, Address source)
-@cython.locals(via=Via, port=int, elsewhere=bint, told=bytes)
+@cython.locals(via=Via, port=int, host=bytes, is_via_wrong=bint)
 cpdef bytes sender_real_address(bytes contact, Message request, Address source)
 @cython.locals(first=bytes, rest=bytes, second=bytes)
 cpdef bint is_private_address(bytes host) except -1

@@ -30,25 +30,35 @@ def real_address_for_contact(contact: bytes, known_private_uri: bytes, source: A
 
     Without a connection, a sips: Contact is always used as it is, over TLS.
     """
+    if source.flow or not contact or not known_private_uri:
+        return _real_address(contact, b"", 0, source)
+    try:
+        private = parse_uri(known_private_uri)
+    except BadMessage:
+        return b""
+    return _real_address(contact, private.host, private.port or SIP_PORT, source)
+
+
+def _real_address(contact: bytes, private_host: bytes, private_port: int, source: Address) -> bytes:
+    """Return the address to use instead of `contact`, or empty bytes if `contact` is usable.
+
+    `private_host` and `private_port` are an address known to be wrong; the host may be empty.
+    """
     if source.flow:
         return source.uri_target
     if not contact:
         return b""
     try:
-        here = before = parse_uri(contact)
-        port = here.port or SIP_PORT
-        if here.scheme == b"sips" or (port == source.port and here.host == source.host):
-            return b""
-        if known_private_uri:
-            if known_private_uri != contact:
-                before = parse_uri(known_private_uri)
-            same_port = port == (before.port or SIP_PORT)
-            if here.host == before.host and (here.host != source.host or same_port):
-                return source.uri_target
-        hidden = is_private_address(here.host) and not is_private_address(source.host)
+        uri = parse_uri(contact)
     except BadMessage:
         return b""
-    return source.uri_target if hidden else b""
+    port, is_source_host = uri.port or SIP_PORT, uri.host == source.host
+    if uri.scheme == b"sips" or (is_source_host and port == source.port):
+        return b""
+    if private_host and uri.host == private_host and (not is_source_host or port == private_port):
+        return source.uri_target
+    is_behind_nat = is_private_address(uri.host) and not is_private_address(source.host)
+    return source.uri_target if is_behind_nat else b""
 
 
 def caller_real_address(request: Message, source: Address) -> bytes:
@@ -72,20 +82,15 @@ def sender_real_address(contact: bytes, request: Message, source: Address) -> by
     """
     if request.via_count > 1:
         return b""
-    if source.flow:
-        return real_address_for_contact(contact, b"", source)
     port = request.sent_by_port() or SIP_PORT
-    elsewhere = request.wants_rport() and port != source.port
-    told = request.data[request.via_at[2] : request.via_at[3]]
-    if not elsewhere and told != source.host:
-        elsewhere = True
-        if b":" in told:  # an IPv6 reference, whose spelling the parser normalises
-            via = request.via
-            elsewhere = via.host != source.host
-    if not elsewhere:
-        return real_address_for_contact(contact, b"", source)
-    told += b":%d" % port if port != SIP_PORT else b""
-    return real_address_for_contact(contact, b"sip:" + told, source)
+    host = request.data[request.via_at[2] : request.via_at[3]]
+    if b":" in host:  # an IPv6 reference, whose spelling the parser normalises
+        via = request.via
+        host = via.host
+    elif host != source.host:
+        host = host.lower()
+    is_via_wrong = host != source.host or (request.wants_rport() and port != source.port)
+    return _real_address(contact, host if is_via_wrong else b"", port, source)
 
 
 def is_private_address(host: bytes) -> bool:

@@ -1,8 +1,13 @@
 cimport cython
 
+cdef dict FLAGS_BY_LETTER
+
 @cython.final
 cdef class DialogTrackingSettings:
     cdef readonly unsigned int node, default_timeout, delete_delay, setup_seconds
     cdef readonly bint automatic, refuse_when_full, refuse_late, replicated, anycast
     cdef readonly object intervals
     cdef readonly bytes tag
+
+@cython.locals(letter=str)
+cpdef object parse_dialog_flag_letters(str letters)

@@ -42,12 +42,10 @@ class DialogTrackingSettings:
 
 def parse_dialog_flag_letters(letters: str) -> int:
     """Convert OpenSIPS' create_dialog flag letters to the stored flag bits."""
-    unknown = set(letters) - set(FLAGS_BY_LETTER)
-    if unknown:
-        raise ValueError(
-            f"valid dialog flags are {''.join(FLAGS_BY_LETTER)}, not {''.join(unknown)}"
-        )
     bits = 0
     for letter in letters:
+        if letter not in FLAGS_BY_LETTER:
+            unknown = "".join(set(letters) - set(FLAGS_BY_LETTER))
+            raise ValueError(f"valid dialog flags are {''.join(FLAGS_BY_LETTER)}, not {unknown}")
         bits |= FLAGS_BY_LETTER[letter]
     return bits

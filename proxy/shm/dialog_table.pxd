@@ -2,6 +2,7 @@ cimport cython
 from libc.stdint cimport uint32_t, uint64_t
 
 from proxy.shm.attach cimport FileTable
+from proxy.shm.opensips_hash cimport opensips_dialog_id
 
 cdef size_t _CACHE_LINE_BYTES, _STRIPE_GAUGE_SUM_OFFSET, _ID_EPOCH_OFFSET, _ID_BLOCK_COUNTER_OFFSET
 cdef size_t _OPENSIPS_HASH_SIZE_OFFSET
