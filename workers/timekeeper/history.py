@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
+import cython
+
 from proxy.dialog.ended_call import encode_call_event
 from proxy.dialog.layout import AT_CREATED, AT_FLAGS, BYES_PENDING, CDR_STARTED
 from proxy.errors import ShmError
@@ -17,13 +19,15 @@ from proxy.registrar.record import binding_count
 from proxy.shm.event_file import MIN_FILE_BYTES
 from proxy.shm.history import EventCategory, History, HistoryEvent
 from proxy.shm.history_codec import NODE_ID_OFFSET, add_answered_call, is_answered_call, join_events
-from proxy.shm.words import get_u16, get_u32, get_u64
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
 from workers.tables.runtime_dir import HISTORY_FILE
 from workers.timekeeper.day import DailyMetricsSampler
 from workers.timekeeper.event_files import open_event_file
 from workers.timekeeper.webhook import MAX_OPEN_FAILURES, WebhookOutboxWriter
+
+if not cython.compiled:
+    from proxy.shm.words import get_u16, get_u32, get_u64
 
 REOPEN_DELAY_S: Final = 5.0  # retry delay if the file cannot be opened
 EXPIRE_BATCH: Final = 1_000

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import orjson
 
-from workers.timekeeper.dialogs import read_last_cdr_lines
+from workers.timekeeper.cdr_file import read_last_cdr_lines
 
 
 def read_last_cdr_dialog_ids(path: Path) -> list[str]:

@@ -36,8 +36,8 @@ from workers.runtime.logs import (
     format_text_log_line,
 )
 from workers.system.terminal_json import terminal_safe_json
-from workers.timekeeper import dialogs
-from workers.timekeeper.dialogs import CdrFile
+from workers.timekeeper import cdr_file
+from workers.timekeeper.cdr_file import CdrFile
 
 WHEN = datetime(2026, 1, 2, 3, 4, 5, 678_900, UTC)
 
@@ -311,8 +311,8 @@ def test_partial_last_line_is_removed(tmp_path):
     path.write_bytes(detail(1) + b'{"did":"1.1.2","rea')
     assert CdrFile(path).append([detail(2)])
     assert read_last_cdr_dialog_ids(path) == ["1.1.1", "1.1.2"]
-    whole = b"x" * dialogs.CDR_TAIL_READ_BYTES + b"\n" + path.read_bytes()
-    for torn in (9, dialogs.BLOCK_BYTES - 1, 200_000):
+    whole = b"x" * cdr_file.CDR_TAIL_READ_BYTES + b"\n" + path.read_bytes()
+    for torn in (9, cdr_file.BLOCK_BYTES - 1, 200_000):
         path.write_bytes(whole + b"x" * torn)
         heir = CdrFile(path)
         assert (heir.open(), heir.has_recent_cdr(detail(2)), path.stat().st_size) == (
@@ -355,7 +355,7 @@ def test_partially_written_cdr_is_rolled_back_and_retried(tmp_path):
 
 def test_number_of_remembered_dialog_ids_is_limited(tmp_path):
     file = CdrFile(tmp_path / "cdr.jsonl")
-    file.append([detail(number) for number in range(dialogs.MAX_REMEMBERED_IDS + 5)])
+    file.append([detail(number) for number in range(cdr_file.MAX_REMEMBERED_IDS + 5)])
     assert not file.has_recent_cdr(detail(4))
     assert file.has_recent_cdr(detail(5))
 

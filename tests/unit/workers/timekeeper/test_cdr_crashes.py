@@ -28,8 +28,9 @@ from proxy.shm.profile_table import ProfileTable
 from proxy.versions.hlc import HybridClock
 from tests.support.shm.processes import run
 from tests.support.workers.cdr_files import read_last_cdr_dialog_ids
-from workers.timekeeper import dialogs
-from workers.timekeeper.dialogs import CdrFile, DialogExpirySweep
+from workers.timekeeper import cdr_file
+from workers.timekeeper.cdr_file import CdrFile
+from workers.timekeeper.dialog_sweep import DialogExpirySweep
 
 NOW = 1_700_000_000
 DEATHS = 50
@@ -139,7 +140,7 @@ def test_each_cdr_is_written_once_despite_crashes(place):
 
         def work(in_file: int, store: int) -> None:
             if in_file:
-                dialogs.os = DyingOs(in_file)  # type: ignore[attr-defined]
+                cdr_file.os = DyingOs(in_file)  # type: ignore[attr-defined]
             arm_crash(store)
             place.lifetimes().process_due_dialogs()
             arm_crash(0)

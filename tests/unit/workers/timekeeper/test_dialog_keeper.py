@@ -43,12 +43,10 @@ from workers.settings.cluster import ClusterSettings
 from workers.settings.node import NodeSettings
 from workers.settings.sections import Config
 from workers.tables.runtime_dir import DAILY_STATS_FILE
+from workers.timekeeper.cdr_file import CdrFile
 from workers.timekeeper.day import DailyMetricsSampler
-from workers.timekeeper.dialogs import (
-    CdrFile,
-    DialogExpirySweep,
-    DialogMaintenance,
-)
+from workers.timekeeper.dialog_sweep import DialogExpirySweep
+from workers.timekeeper.dialogs import DialogMaintenance
 from workers.timekeeper.history import EventHistoryWriter
 from workers.timekeeper.process import TableSweeper
 

@@ -1,0 +1,156 @@
+"""The CDR file, to which the timekeeper appends each CDR exactly once."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections import deque
+from pathlib import Path
+from typing import Final
+
+import cython
+
+from proxy.dialog.supersession import parse_cdr_line
+from workers.system.rotated_files import list_recent_rotated_files
+from workers.system.terminal_json import terminal_safe_json
+
+if not cython.compiled:
+    from proxy.sip.grammar import find_text
+
+CDR_TAIL_READ_BYTES: Final = 1 << 20  # more than can be written before the dialogs are removed
+MAX_REMEMBERED_IDS: Final = 20_000  # dialog IDs remembered as already written
+BLOCK_BYTES: Final = 65_536
+CDR_FILE_MODE: Final = 0o640
+
+
+class CdrFile:
+    """CDR file in JSON Lines format, appended by one process and reopened after rotation.
+
+    A dialog is removed from its table only after its CDR is written. If the writer is killed in
+    between, its successor finds the dialog ID at the end of the file and does not write it again;
+    it also removes a partly written line.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.failure = ""  # why the last line could not be written
+        self._fd = -1
+        self._recent_fingerprints: set[bytes] = set()  # see `_cdr_fingerprint`
+        self._fingerprint_order: deque[bytes] = deque()  # the oldest first
+
+    def has_recent_cdr(self, line: bytes) -> bool:
+        """Return True if this CDR line was written recently, so writing it would be a duplicate.
+
+        A line that corrects an earlier CDR of the same call is not a duplicate.
+        """
+        return _cdr_fingerprint(line) in self._recent_fingerprints
+
+    def open(self) -> bool:
+        """Open the CDR file, or reopen it if it has been rotated.
+
+        On an error, store the reason in `failure` and return False.
+        """
+        try:
+            if self._fd >= 0 and self._is_same_file_on_disk():
+                return True
+            first = self._fd < 0
+            self.close()
+            self._fd = os.open(
+                self.path, os.O_RDWR | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, CDR_FILE_MODE
+            )
+            _truncate_partial_line(self._fd)
+            if first:
+                self._load_recent_fingerprints()
+        except OSError as error:
+            self.close()
+            self.failure = error.strerror or repr(error)
+            return False
+        return True
+
+    def append(self, lines: list[bytes]) -> bool:
+        """Append CDRs, all or none, and sync them to disk; return False on failure."""
+        if not self.open():
+            return False
+        block = terminal_safe_json(b"".join(lines))
+        before = os.fstat(self._fd).st_size
+        try:
+            written = os.write(self._fd, block)
+            if written < len(block):
+                raise OSError(0, "no space left for a whole line")
+            os.fdatasync(self._fd)
+        except OSError as error:
+            self.failure = error.strerror or repr(error)
+            with contextlib.suppress(OSError):
+                os.ftruncate(self._fd, before)
+            self.close()
+            return False
+        self.failure = ""
+        self._remember_written_cdrs(lines)
+        return True
+
+    def close(self) -> None:
+        """Close the file, keeping the set of recently written dialog IDs."""
+        if self._fd >= 0:
+            os.close(self._fd)
+            self._fd = -1
+
+    def _is_same_file_on_disk(self) -> bool:
+        """Return True if the open file has not been renamed or removed."""
+        try:
+            named = self.path.stat()
+        except FileNotFoundError:
+            return False
+        opened = os.fstat(self._fd)
+        return (named.st_dev, named.st_ino) == (opened.st_dev, opened.st_ino)
+
+    def _load_recent_fingerprints(self) -> None:
+        """Find out which CDRs were written last before this process started, to avoid duplicates.
+
+        Their dialog IDs are read from the end of the CDR file and of its rotated copies.
+        """
+        for path in list_recent_rotated_files(self.path):
+            self._remember_written_cdrs(read_last_cdr_lines(path))
+
+    def _remember_written_cdrs(self, lines: list[bytes]) -> None:
+        recent, order = self._recent_fingerprints, self._fingerprint_order
+        fingerprints = [_cdr_fingerprint(line) for line in lines]
+        recent.update(fingerprints)
+        order.extend(fingerprints)
+        for _ in range(len(order) - MAX_REMEMBERED_IDS):
+            recent.discard(order.popleft())
+
+
+def _cdr_fingerprint(line: bytes) -> bytes:
+    """Return the key by which duplicate CDR lines are detected.
+
+    It is the dialog ID plus the fields that a corrected CDR for the same call would change.
+    """
+    did = line[: find_text(line, b",")]
+    if line.endswith(b"]}\n"):
+        did += line.partition(b'"inferred"')[2]
+    return did + b"?" if b'"answer":null' in line else did
+
+
+def read_last_cdr_lines(path: Path) -> list[bytes]:
+    """Return the last lines of a CDR file that hold a complete CDR."""
+    with path.open("rb") as file:
+        file.seek(max(0, os.fstat(file.fileno()).st_size - CDR_TAIL_READ_BYTES))
+        lines = file.read(CDR_TAIL_READ_BYTES).split(b"\n")
+    return [line + b"\n" for line in lines if parse_cdr_line(line)]
+
+
+def _truncate_partial_line(fd: int) -> None:
+    """Remove an incomplete last line that a crash has left in the CDR file.
+
+    No CDR is lost, because its dialog is still in the dialog table and will be written again.
+    """
+    size = end = os.fstat(fd).st_size
+    while end > 0:
+        start = max(0, end - BLOCK_BYTES)
+        newline = os.pread(fd, end - start, start).rfind(b"\n")
+        if newline >= 0:
+            end = start + newline + 1
+            break
+        end = start
+    if end < size:
+        os.ftruncate(fd, end)

@@ -1,0 +1,22 @@
+cimport cython
+
+from proxy.dialog.call_detail cimport format_cdr
+from proxy.dialog.dialog cimport Dialog
+from proxy.dialog.removal cimport finalize_ended_dialogs, is_dialog_removable
+from proxy.dialog.store cimport DialogStore
+from proxy.dialog.sweep cimport DialogSweep
+
+
+cdef class DialogExpirySweep(DialogSweep):
+    cdef object _history, _child, _log, _cdr_file
+    cdef DialogStore _store
+    cdef tuple _cdr_variables
+    cdef long long _cdr_retry_at
+    cdef list _ended_dialogs
+    cdef Py_ssize_t _ended_bytes
+
+    @cython.locals(payload=bytes, store=DialogStore)
+    cpdef on_ended_dialog_due(self, Dialog dialog)
+    @cython.locals(dialog=Dialog, lines=list)
+    cdef bint _finalize_dialogs(self, list ended) except -1
+    cdef bytes _format_cdr(self, Dialog dialog)

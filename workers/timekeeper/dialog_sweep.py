@@ -1,0 +1,145 @@
+"""The timekeeper's sweep of the dialog table: timers of live calls, and CDRs of ended ones.
+
+A dialog belongs to the worker that owns its Call-ID, so that worker is notified of a due timer
+repeatedly until the record shows that it has acted. A call whose set-up no worker handles any more
+is ended. An ended dialog is removed once its CDR has been written.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import orjson
+
+from proxy.dialog.call_detail import format_cdr
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.removal import finalize_ended_dialogs, is_dialog_removable
+from proxy.dialog.sweep import DialogSweep
+from proxy.dialog.tracker import DialogTracker
+from proxy.limits import counters
+from workers.runtime.child import ChildProcessContext
+from workers.runtime.internal_messages import InternalMessage, send_to_call_owner
+from workers.timekeeper.cdr_file import CdrFile
+from workers.timekeeper.history import EventHistoryWriter
+
+CDR_RETRY_S: Final = 5  # retry delay after a failed CDR write
+RECORD_BYTES_PER_WRITE: Final = 1 << 17  # some 300 calls
+
+
+class DialogExpirySweep(DialogSweep):
+    """The timekeeper's periodic scan for dialogs with an expired timer.
+
+    For a live dialog it notifies the worker that owns the call. For an ended dialog it writes the
+    CDR and removes the dialog.
+    """
+
+    def __init__(
+        self,
+        child: ChildProcessContext,
+        tracker: DialogTracker,
+        file: CdrFile | None,
+        variables: Iterable[str] = (),
+        history: EventHistoryWriter | None = None,
+    ) -> None:
+        super().__init__(tracker)
+        self._history = history
+        self._child = child
+        self._log = child.log
+        self._store = tracker.store
+        self._cdr_file = file
+        self._cdr_variables = tuple(name.encode() for name in variables)
+        self._cdr_retry_at = 0
+        self._ended_dialogs: list[Dialog] = []
+        self._ended_bytes = 0
+
+    def _webhook_needs_calls(self) -> bool:
+        """Return True if ended calls must be passed to the webhook before they are removed."""
+        webhook = None if self._history is None else self._history.webhook
+        return webhook is not None and (webhook.reports_calls or not webhook.is_ready)
+
+    def on_live_dialog_due(self, dialog: Dialog) -> None:
+        """Notify the worker that owns the Call-ID that a timer is due in a live dialog."""
+        send_to_call_owner(self._child, dialog.call_id, InternalMessage.DIALOG, dialog.key)
+
+    def on_cleanup_due(self, dialog: Dialog) -> None:
+        """Have the call's worker send pending BYEs, release its media and end a bridged call."""
+        self.on_live_dialog_due(dialog)
+
+    def on_ended_dialog_due(self, dialog: Dialog) -> None:
+        """Queue an ended dialog for its CDR and removal, or notify its worker if work is left."""
+        payload, store = dialog.encoded_record, self._store
+        if self._history is not None:
+            self._history.record_ended_call(dialog.key, payload)
+        if is_dialog_removable(payload, store.wall, store.rules.delete_delay):
+            self._ended_dialogs.append(dialog)
+            self._ended_bytes += len(payload)
+        else:
+            self.on_cleanup_due(dialog)
+
+    def on_batch_done(self) -> None:
+        """Write the queued CDRs if there are enough for one sync of the file, and yield the CPU."""
+        if self._history is not None:
+            self._history.replicate_calls()
+        if self._ended_bytes >= RECORD_BYTES_PER_WRITE:
+            self.on_sweep_done()
+        self._child.heartbeat_and_yield()
+
+    def on_sweep_done(self) -> None:
+        """Write the CDRs of the queued dialogs and remove them."""
+        ended, self._ended_dialogs, self._ended_bytes = self._ended_dialogs, [], 0
+        now = self._store.wall
+        is_waiting = now < self._cdr_retry_at <= now + CDR_RETRY_S
+        if ended and not is_waiting and not self._finalize_dialogs(ended):
+            self._cdr_retry_at = now + CDR_RETRY_S
+
+    def _finalize_dialogs(self, ended: list[Dialog]) -> bool:
+        """Write the CDRs of ended dialogs, then remove those dialogs from the table.
+
+        Return False, leaving them in the table, if the CDR file or the webhook cannot take their
+        CDRs now.
+        """
+        is_reported, is_logged = self._webhook_needs_calls(), self._log.is_level_enabled("debug")
+        if self._cdr_file is not None or is_reported or is_logged:
+            ended = finalize_ended_dialogs(ended)
+            lines = [self._format_cdr(each) for each in ended]
+            if self._cdr_file is not None and not self._write_cdrs(self._cdr_file, lines):
+                return False
+            if is_reported and not self._queue_webhook_cdrs(lines):
+                return False
+            for line in lines if is_logged else ():
+                self._log.debug("call ended", **orjson.loads(line))
+        else:  # nothing needs a CDR, so only those with unfinished cleanup are left
+            ended = [each for each in ended if not self._store.release_if_finished(each.key)]
+        for dialog in ended:
+            self._store.release_ended_dialog(dialog.key, dialog.stamp, dialog.encoded_record)
+        return True
+
+    def _format_cdr(self, dialog: Dialog) -> bytes:
+        return format_cdr(dialog.key, dialog.encoded_record, self._cdr_variables)
+
+    def _queue_webhook_cdrs(self, lines: list[bytes]) -> bool:
+        """Pass CDRs to the webhook; return False if it cannot take them yet."""
+        assert self._history is not None
+        webhook = self._history.webhook
+        for cdr in map(orjson.loads, lines if webhook.is_ready else ()):
+            answered_ms, ended_ms = round((cdr["answer"] or 0) * 1_000), round(cdr["end"] * 1_000)
+            webhook.queue_call_ended(cdr, answered_ms, ended_ms)
+        return webhook.is_ready
+
+    def _write_cdrs(self, file: CdrFile, lines: list[bytes]) -> bool:
+        file.open()  # loads the recently written dialog IDs
+        new = [line for line in lines if not file.has_recent_cdr(line)]
+        if not new:
+            return True
+        if not file.append(new):
+            self._store.counters.add(counters.CDR_FAILURES, 1)
+            self._log.error(
+                "cannot write CDRs, will retry",
+                file=file.path,
+                reason=file.failure,
+                calls=len(lines),
+            )
+            return False
+        self._store.counters.add(counters.CDR_WRITTEN, len(new))
+        return True
