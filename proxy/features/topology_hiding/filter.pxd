@@ -6,18 +6,23 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.features.topology_hiding.outgoing cimport build_hidden_request
 from proxy.features.topology_hiding.requests cimport unhide_request
 from proxy.features.topology_hiding.responses cimport hide_response, unhide_response
+from proxy.features.topology_hiding.via_token cimport ViaToken, read_via_token
 from proxy.registrar.lookup cimport Target
 from proxy.sip.message cimport Message
 
 cdef class TopologyHiding(TopologyFilter):
     cdef WorkerContext worker
     cdef public bint used_by_policy
+    cdef Message _restored
+    cdef ViaToken _token
     cpdef tuple restore_request(self, Message request)
+    @cython.locals(token=ViaToken, restored=Message)
     cpdef Message restore_response(self, Message response)
     cpdef bytes restore_replaces(self, bytes value)
     cpdef object state_of_invite(self, Message request)
     cpdef bytes build_request(
         self, Relay relay, Target target, bytes branch, int listener, int breadth)
+    @cython.locals(token=ViaToken)
     cpdef bytes rewrite_response(self, Message response, bytes datagram, Dialog dialog)
     cpdef bytes rewrite_local_response(self, Relay relay, bytes datagram)
     cpdef on_stateless_response(self, Message response)

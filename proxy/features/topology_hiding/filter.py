@@ -16,6 +16,7 @@ from proxy.features.topology_hiding.responses import (
     hide_response,
     unhide_response,
 )
+from proxy.features.topology_hiding.via_token import ViaToken, read_via_token
 from proxy.registrar.lookup import Target
 from proxy.sip.message import Message
 
@@ -30,6 +31,9 @@ class TopologyHiding(TopologyFilter):
     def __init__(self, worker: WorkerContext) -> None:
         self.worker = worker
         self.used_by_policy = False  # the policy calls hide() or stand_between() somewhere
+        # the response that was restored last, which is usually rewritten next, and its token
+        self._restored: Message | None = None
+        self._token: ViaToken | None = None
 
     def restore_request(
         self, request: Message
@@ -41,7 +45,12 @@ class TopologyHiding(TopologyFilter):
 
     def restore_response(self, response: Message) -> Message:
         """Return a response with the Via and Record-Route headers that its request had."""
-        return unhide_response(self.worker, response)
+        token = read_via_token(self.worker.signer, response)
+        if token is None:
+            return response
+        restored = unhide_response(self.worker, response, token)
+        self._restored, self._token = restored, token
+        return restored
 
     def restore_replaces(self, value: bytes) -> bytes:
         """Return a Replaces value with the internal Call-ID and tags."""
@@ -64,7 +73,8 @@ class TopologyHiding(TopologyFilter):
 
     def rewrite_response(self, response: Message, datagram: bytes, dialog: Dialog | None) -> bytes:
         """Return a forwarded response without the other leg's Contact and Record-Route."""
-        return hide_response(self.worker, response, datagram, dialog)
+        token = self._token if response is self._restored else None
+        return hide_response(self.worker, response, datagram, dialog, token)
 
     def rewrite_local_response(self, relay: Relay, datagram: bytes) -> bytes:
         """Return a local response with the Call-ID and tags that its receiver knows."""

@@ -18,14 +18,14 @@ from proxy.shm.packed cimport get_u32
 from proxy.sip.grammar cimport contains_text
 from proxy.sip.message cimport Message, parse
 
+cdef bytes FLAG_TRACKED, TO_CALLEE, TO_CALLER
 cdef int AT_FLAGS, AT_LEGS, HEADER_BYTES, HAS_BRIDGE_STATE, RECORD_ROUTE, VIA
 
-@cython.locals(hiding_state=TopologyHidingState, there=TopologyHidingState, message=Message,
-               came=Message,
-               dialog=Dialog,
-               signer=Signer, from_caller=bint, to_callee=bint, side=bytes, kind=bytes, top=int,
-               changes=dict, below=bytes, asker=bytes, asked=bytes, secret=bytes, lines=bytes,
-               texts=list, back=bytes)
+@cython.locals(hiding_state=TopologyHidingState, outgoing_state=TopologyHidingState,
+               message=Message, received=Message, dialog=Dialog, signer=Signer, from_caller=bint,
+               to_callee=bint, side=bytes, kind=bytes, top=int, changes=dict, lower_vias=bytes,
+               sender_target=bytes, encoded_timer=bytes, translation=bytes, token=bytes,
+               lines=bytes, texts=list, back=bytes)
 cpdef bytes build_hidden_request(
     Relay relay, Target target, bytes branch, int listener, int breadth
 )

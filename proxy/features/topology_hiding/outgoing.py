@@ -67,7 +67,7 @@ def build_hidden_request(
         message = parse(relay.build_branch_request(target, branch, listener, breadth))
     finally:
         relay.hiding = hiding_state
-    signer, came, dialog = relay.worker.signer, relay.message, relay.dialog
+    signer, received, dialog = relay.worker.signer, relay.message, relay.dialog
     from_caller = relay.from_caller
     side = TO_CALLER if from_caller else TO_CALLEE  # the direction of its responses
     kind = side
@@ -75,7 +75,7 @@ def build_hidden_request(
         kind = INITIAL_REQUEST
         hiding_state = _hiding_from_request(message, hiding_state, relay)
     elif not from_caller and not hiding_state.routes_to_callee and not hiding_state.is_tracked:
-        back = _route_back_to_callee(came, relay.source)
+        back = _route_back_to_callee(received, relay.source)
         hiding_state = TopologyHidingState(
             hiding_state.flags,
             hiding_state.call_id_prefix,
@@ -87,29 +87,31 @@ def build_hidden_request(
     changes: HeaderLineChanges = {}
     remove_header_lines(changes, message, message.next_header_index(top))
     remove_header_lines(changes, message, message.first_header_index(RECORD_ROUTE))
-    to_callee, there = from_caller, hiding_state
+    to_callee, outgoing_state = from_caller, hiding_state
     if message.to_tag and dialog is not None:
-        to_callee, there = dialog.from_caller, _outgoing_leg_hiding(dialog, hiding_state)
+        to_callee, outgoing_state = dialog.from_caller, _outgoing_leg_hiding(dialog, hiding_state)
     if message.method != "ACK":  # an ACK gets no response
-        below = b", ".join(message.headers(VIA)[1:])
-        asker = (
+        lower_vias = b", ".join(message.headers(VIA)[1:])
+        sender_target = (
             _sender_target(relay) if hiding_state.is_tracked and kind != INITIAL_REQUEST else b""
         )
-        timer = parse_session_timer(came, b"uas") if hiding_state.has_timers else None
-        asked = b"" if timer is None else timer.encode()
-        translation = kind + encode_id_translation(there, to_callee)
-        texts = [translation, below, asker, asked, *hiding_state.to_fields()]
-        secret = encrypt_token(signer, message.branch, texts, True)
-        changes[top] = message.value(top) + b";th=" + secret
-    if there.call_id_prefix or there.is_b2bua:
-        changes |= external_id_changes(signer, there, to_callee, message)
+        timer = parse_session_timer(received, b"uas") if hiding_state.has_timers else None
+        encoded_timer = b"" if timer is None else timer.encode()
+        translation = kind + encode_id_translation(outgoing_state, to_callee)
+        texts = [translation, lower_vias, sender_target, encoded_timer, *hiding_state.to_fields()]
+        token = encrypt_token(signer, message.branch, texts, True)
+        changes[top] = message.value(top) + b";th=" + token
+    if outgoing_state.call_id_prefix or outgoing_state.is_b2bua:
+        changes |= external_id_changes(signer, outgoing_state, to_callee, message)
     changes |= external_contact_changes(
-        signer, there, TO_CALLER if to_callee else TO_CALLEE, message
+        signer, outgoing_state, TO_CALLER if to_callee else TO_CALLEE, message
     )
     lines = b""
-    if (hiding_state.has_timers or there.has_timers) and message.method in REFRESH_METHODS:
-        timed, lines = session_timer_request_changes(message, dialog, there, to_callee)
-        changes |= timed
+    if (hiding_state.has_timers or outgoing_state.has_timers) and message.method in REFRESH_METHODS:
+        timer_changes, lines = session_timer_request_changes(
+            message, dialog, outgoing_state, to_callee
+        )
+        changes |= timer_changes
     return rewrite_message(message, changes, lines)
 
 

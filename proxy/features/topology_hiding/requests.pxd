@@ -22,14 +22,15 @@ from proxy.sip.headers cimport split_commas
 from proxy.sip.message cimport Message, parse
 from proxy.sip.uri cimport Uri, parse_uri
 
+cdef bytes TO_CALLEE, TO_CALLER
 cdef int CONTACT, LEG_CONTACT, REPLACES, ROUTE
 
-@cython.locals(party=DecodedB2buaTag, shown=bytes, uri=Uri, ways=bytes, meant=Message,
+@cython.locals(party=DecodedB2buaTag, request_uri=bytes, uri=Uri, tag_flag=bytes, restored=Message,
                from_callee=bint, signer=Signer, side=bytes, did=bytes, found=tuple)
 cpdef tuple unhide_request(WorkerContext worker, Message request)
 cdef bint _is_b2bua_contact(Uri uri, TopologyHidingState hiding_state) except -1
 cdef Message _with_internal_ids(Signer signer, Message request, bytes translation)
-@cython.locals(lines=bytes, within=TopologyHidingState, changes=dict)
+@cython.locals(lines=bytes, dialog_state=TopologyHidingState, changes=dict)
 cdef tuple _restore_target_and_route(
     Signer signer, Message request, bytes side, bytes contact, TopologyHidingState hiding_state
 )

@@ -67,28 +67,32 @@ def unhide_request(
     """
     signer = worker.signer
     party = decode_b2bua_tag(signer, request.to_tag or to_tag_from_replaces(request))
-    shown = request.request_uri
-    if party is None and not contains_text(shown, b";th=") and not contains_text(shown, b".th."):
+    request_uri = request.request_uri
+    if (
+        party is None
+        and not contains_text(request_uri, b";th=")
+        and not contains_text(request_uri, b".th.")
+    ):
         is_new = not request.to_tag and request.has(REPLACES)
         return _unhide_replaces(worker, request) if is_new else None
-    uri, ways = parse_uri(restore_hiding_parameters(shown)), b""
+    uri, tag_flag = parse_uri(restore_hiding_parameters(request_uri)), b""
     side, did = uri.param(b"th"), uri.param(b"did")
     if side is None and party is not None:
-        side, did, ways = party.side, party.did, TRANSLATE_TAGS
+        side, did, tag_flag = party.side, party.did, TRANSLATE_TAGS
     if side not in (TO_CALLER, TO_CALLEE) or not worker.identity.is_ours(uri):
         return None
     from_callee = side == TO_CALLER
     found = _state_from_contact(worker, uri)
     if found is not None:
-        meant = _with_internal_ids(signer, request, encode_id_translation(found[1], from_callee))
-        return _restore_target_and_route(signer, meant, side, found[0], found[1])
+        restored = _with_internal_ids(signer, request, encode_id_translation(found[1], from_callee))
+        return _restore_target_and_route(signer, restored, side, found[0], found[1])
     # In a spiral, the internal Call-ID may itself be a masked one.
-    for names in (ways + TRANSLATE_CALL_ID, ways) if from_callee else (ways,):
-        meant = _with_internal_ids(signer, request, names)
-        found = _state_from_dialog(worker, meant, did, side)
-        if found is not None and (not ways or _is_b2bua_contact(uri, found[1])):
-            return _restore_target_and_route(signer, meant, side, found[0], found[1])
-    return _unhide_replaces(worker, request) if ways and not request.to_tag else None
+    for translation in (tag_flag + TRANSLATE_CALL_ID, tag_flag) if from_callee else (tag_flag,):
+        restored = _with_internal_ids(signer, request, translation)
+        found = _state_from_dialog(worker, restored, did, side)
+        if found is not None and (not tag_flag or _is_b2bua_contact(uri, found[1])):
+            return _restore_target_and_route(signer, restored, side, found[0], found[1])
+    return _unhide_replaces(worker, request) if tag_flag and not request.to_tag else None
 
 
 def _unhide_replaces(worker: WorkerContext, request: Message) -> tuple[Message, None] | None:
@@ -125,9 +129,9 @@ def _restore_target_and_route(
     signer: Signer, request: Message, side: bytes, contact: bytes, hiding_state: TopologyHidingState
 ) -> tuple[Message, TopologyHidingState | None]:
     """Rebuild a request with the party's real Contact as Request-URI and the full Route."""
-    lines, within = b"", None
+    lines, dialog_state = b"", None
     if request.to_tag:
-        within = hiding_state
+        dialog_state = hiding_state
         changes: HeaderLineChanges = {}
         remove_header_lines(changes, request, request.first_header_index(ROUTE))
         if request.method == "NOTIFY":  # its Event id is the REFER's external CSeq
@@ -139,7 +143,7 @@ def _restore_target_and_route(
         changes = dialog_ref_changes(signer, request, hiding_state, side == TO_CALLEE)
     if not contact:
         raise BadMessage("Topology-hidden Contact without a target")
-    return parse(rewrite_message(request, changes, lines, contact)), within
+    return parse(rewrite_message(request, changes, lines, contact)), dialog_state
 
 
 def _state_from_contact(

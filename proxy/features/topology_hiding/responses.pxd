@@ -5,39 +5,41 @@ from proxy.dialog.dialog cimport Dialog
 from proxy.dialog.topology_hiding cimport (
     TopologyHidingState,
     build_hiding_contact,
-    find_parameter_value,
     stores_own_routes,
 )
 from proxy.features.topology_hiding.b2bua_tags cimport internal_id_changes, external_id_changes
 from proxy.features.topology_hiding.call_ids cimport external_call_id
-from proxy.core.signing.encryption cimport decrypt_token
+from proxy.features.topology_hiding.via_token cimport ViaToken, read_via_token
 from proxy.features.topology_hiding.external_headers cimport (
     external_contact_changes,
     remove_header_lines,
     rewrite_message,
 )
 from proxy.core.signing.signer cimport Signer
-from proxy.sip.grammar cimport slice_bytes, contains_text
+from proxy.sip.grammar cimport contains_text, ranges_equal
 from proxy.sip.headers cimport Via, parse_via, split_commas
 from proxy.sip.message cimport Message, parse
 
-cdef int CONTACT, RECORD_ROUTE, VIA, VIA_TOKEN_FIELDS
+cdef int CONTACT, RECORD_ROUTE, VIA
+cdef bytes INITIAL_REQUEST, TO_CALLEE, TO_CALLER
 
-@cython.locals(at="int *", value=bytes, texts=list)
-cdef list _decrypt_via_token(WorkerContext worker, Message response)
-@cython.locals(found=list, kind=bytes, ways=bytes, below=bytes, hiding_state=TopologyHidingState,
-               top=int,
-               changes=dict, lines=bytes)
-cpdef Message unhide_response(WorkerContext worker, Message response)
-@cython.locals(found=list, kind=bytes, hiding_state=TopologyHidingState, message=Message,
-               first_route=int, changes=dict, lines=bytes, side=bytes)
-cpdef bytes hide_response(WorkerContext worker, Message response, bytes datagram, Dialog dialog=*)
+@cython.locals(hiding_state=TopologyHidingState, top=int, changes=dict, lines=bytes)
+cpdef Message unhide_response(WorkerContext worker, Message response, ViaToken token=*)
+@cython.locals(kind=bytes, hiding_state=TopologyHidingState, message=Message, first_route=int,
+               changes=dict, lines=bytes, side=bytes, has_timers=bint)
+cpdef bytes hide_response(
+    WorkerContext worker, Message response, bytes datagram, Dialog dialog=*, ViaToken token=*
+)
+@cython.locals(top=int, head=int, rest_at=int, rest=int)
+cdef bint _lacks_only_top_via(bytes datagram, Message response) except -1
+@cython.locals(token=ViaToken)
+cpdef apply_stateless_refresh(WorkerContext worker, Message response)
 @cython.locals(below=Via)
 cpdef Dialog _find_response_dialog(
     WorkerContext worker, Message response, TopologyHidingState hiding_state, bint is_new
 )
 @cython.locals(start=Py_ssize_t, end=Py_ssize_t, above=list, ours=bytes, to_callee=bytes)
 cdef TopologyHidingState _with_callee_routes(TopologyHidingState hiding_state, list routes)
-@cython.locals(shown=bytes, call_id=bytes)
+@cython.locals(masked=bytes, call_id=bytes)
 cdef _store_hiding_state(Signer signer, Message response, TopologyHidingState hiding_state,
     Dialog dialog)

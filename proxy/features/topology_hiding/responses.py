@@ -7,17 +7,14 @@ from typing import TYPE_CHECKING
 
 import cython
 
-from proxy.core.signing.encryption import decrypt_token
 from proxy.core.signing.signer import Signer
 from proxy.dialog.bridge import has_bridge_state
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.topology_hiding import (
-    HIDING_FIELD_COUNT,
     TO_CALLEE,
     TO_CALLER,
     TopologyHidingState,
     build_hiding_contact,
-    find_parameter_value,
     hiding_state_extension_fields,
     stores_own_routes,
 )
@@ -34,87 +31,98 @@ from proxy.features.topology_hiding.external_headers import (
 )
 from proxy.features.topology_hiding.outgoing import INITIAL_REQUEST
 from proxy.features.topology_hiding.session_timers import REFRESH_METHODS, session_timer_2xx_changes
+from proxy.features.topology_hiding.via_token import ViaToken, read_via_token
 from proxy.sip.header_ids import CONTACT, RECORD_ROUTE, VIA
 from proxy.sip.headers import parse_via, split_commas
 from proxy.sip.message import Message, parse
 
 if not cython.compiled:
-    from proxy.sip.grammar import contains_text, slice_bytes
+    from proxy.sip.grammar import contains_text, ranges_equal
 
 if TYPE_CHECKING:
     from proxy.core.context import WorkerContext
     from proxy.core.relay import Relay
 
-VIA_TOKEN_FIELDS = 4 + HIDING_FIELD_COUNT
 
+def unhide_response(
+    worker: WorkerContext, response: Message, token: ViaToken | None = None
+) -> Message:
+    """Undo topology hiding on a received response; other responses are returned unchanged.
 
-def _decrypt_via_token(worker: WorkerContext, response: Message) -> list[bytes] | None:
-    """Decrypt the hiding data in a response's top Via; return None if there is none."""
-    at = response.via_at
-    value = find_parameter_value(slice_bytes(response.data, at[12], at[13]), b";th=")
-    texts = decrypt_token(worker.signer, response.branch, value, True) if value else []
-    return texts if len(texts) == VIA_TOKEN_FIELDS else None
-
-
-def unhide_response(worker: WorkerContext, response: Message) -> Message:
-    """Undo topology hiding on a received response; other responses are returned unchanged."""
-    found = _decrypt_via_token(worker, response)
-    if found is None:
+    `token` is the one in the response's Via, if it has already been read.
+    """
+    if token is None:
+        token = read_via_token(worker.signer, response)
+    if token is None:
         return response
-    kind, ways, below, hiding_state = (
-        found[0][:1],
-        found[0][1:],
-        found[1],
-        TopologyHidingState(*found[4:]),
-    )
-    top = response.first_header_index(VIA)
-    changes = internal_id_changes(worker.signer, response, ways)
-    changes[top] = response.value(top) + b"\r\nVia: " + below
+    hiding_state, top = token.hiding_state, response.first_header_index(VIA)
+    changes = internal_id_changes(worker.signer, response, token.translation)
+    changes[top] = response.value(top) + b"\r\nVia: " + token.lower_vias
     lines = b""
-    if kind == INITIAL_REQUEST and hiding_state.own_routes and response.status < 300:
+    if token.kind == INITIAL_REQUEST and hiding_state.own_routes and response.status < 300:
         behind = b", " + hiding_state.routes_to_caller if hiding_state.routes_to_caller else b""
         lines = b"Record-Route: " + hiding_state.own_routes + behind + b"\r\n"
     return parse(rewrite_message(response, changes, lines))
 
 
 def hide_response(
-    worker: WorkerContext, response: Message, datagram: bytes, dialog: Dialog | None = None
+    worker: WorkerContext,
+    response: Message,
+    datagram: bytes,
+    dialog: Dialog | None = None,
+    token: ViaToken | None = None,
 ) -> bytes:
     """Apply topology hiding to a response that is about to be forwarded; return the bytes to send.
 
-    `datagram` is `response` as it would be sent without hiding. `dialog` is the response's dialog,
-    if it has already been looked up.
+    `datagram` is `response` as it would be sent without hiding. Pass the response's `dialog` and
+    the `token` in its Via if they have already been looked up.
     """
-    found = _decrypt_via_token(worker, response)
-    if found is None:
+    if token is None:
+        token = read_via_token(worker.signer, response)
+    if token is None:
         return datagram
-    kind, hiding_state = found[0][:1], TopologyHidingState(*found[4:])
-    message = parse(datagram)
+    kind, hiding_state = token.kind, token.hiding_state
+    message = response if _lacks_only_top_via(datagram, response) else parse(datagram)
     changes = external_id_changes(worker.signer, hiding_state, kind == TO_CALLEE, message)
+    if message is response:
+        changes[response.first_header_index(VIA)] = None
     first_route = message.first_header_index(RECORD_ROUTE)
     remove_header_lines(changes, message, first_route)
+    if message.status >= 300:
+        return rewrite_message(message, changes)
+    if dialog is None and hiding_state.is_tracked:
+        dialog = _find_response_dialog(worker, response, hiding_state, kind == INITIAL_REQUEST)
+    if kind == INITIAL_REQUEST and hiding_state.own_routes:
+        hiding_state = _with_callee_routes(hiding_state, message.values(RECORD_ROUTE))
+        if first_route >= 0 and hiding_state.routes_to_caller:
+            changes[first_route] = hiding_state.routes_to_caller
+        if message.to_tag and dialog is not None:
+            _store_hiding_state(worker.signer, response, hiding_state, dialog)
+    side = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
+    changes |= external_contact_changes(worker.signer, hiding_state, side, message)
+    # after a transfer, only the responder's leg may have a session timer
+    has_timers = hiding_state.has_timers or (
+        hiding_state.is_tracked and contains_text(token.translation, TRANSLATE_TAGS)
+    )
     lines = b""
-    if message.status < 300:
-        if dialog is None and hiding_state.is_tracked:
-            dialog = _find_response_dialog(worker, response, hiding_state, kind == INITIAL_REQUEST)
-        if kind == INITIAL_REQUEST and hiding_state.own_routes:
-            hiding_state = _with_callee_routes(hiding_state, message.values(RECORD_ROUTE))
-            if first_route >= 0 and hiding_state.routes_to_caller:
-                changes[first_route] = hiding_state.routes_to_caller
-            if message.to_tag and dialog is not None:
-                _store_hiding_state(worker.signer, response, hiding_state, dialog)
-        side = TO_CALLER if kind == TO_CALLEE else TO_CALLEE
-        changes |= external_contact_changes(worker.signer, hiding_state, side, message)
-        # after a transfer, only the responder's leg may have a session timer
-        has_timers = hiding_state.has_timers or (
-            hiding_state.is_tracked and contains_text(found[0], TRANSLATE_TAGS)
+    if has_timers and message.status >= 200 and message.cseq_method in REFRESH_METHODS:
+        timer_changes, lines = session_timer_2xx_changes(
+            worker, dialog, message, token.session_timer, kind != TO_CALLEE
         )
-        if has_timers and message.status >= 200 and message.cseq_method in REFRESH_METHODS:
-            timed, lines = session_timer_2xx_changes(
-                worker, dialog, message, found[3], kind != TO_CALLEE
-            )
-            changes |= timed
+        changes |= timer_changes
     return rewrite_message(message, changes, lines)
+
+
+def _lacks_only_top_via(datagram: bytes, response: Message) -> bool:
+    """Return True if `datagram` is exactly `response` without its first Via line."""
+    top = response.first_header_index(VIA)
+    head, rest_at = response.name_start[top] - response.start, response.name_start[top + 1]
+    rest = response.body_end - rest_at
+    return (
+        len(datagram) == head + rest
+        and ranges_equal(datagram, 0, response.data, response.start, head)
+        and ranges_equal(datagram, head, response.data, rest_at, rest)
+    )
 
 
 def _find_response_dialog(
@@ -143,14 +151,12 @@ def apply_stateless_refresh(worker: WorkerContext, response: Message) -> None:
 
     The Contact of the request's sender is taken from the encrypted data in this server's Via.
     """
-    found = _decrypt_via_token(worker, response) if 200 <= response.status < 300 else None
-    if found is not None and found[2]:
-        dialog = _find_response_dialog(
-            worker, response, TopologyHidingState(*found[4:]), is_new=False
-        )
+    token = read_via_token(worker.signer, response) if 200 <= response.status < 300 else None
+    if token is not None and token.sender_target:
+        dialog = _find_response_dialog(worker, response, token.hiding_state, False)
         if dialog is not None:
-            contact, _, reached = found[2].partition(b" ")
-            dialog.on_target_refresh(contact, reached, b"", b"")
+            contact, _, real_address = token.sender_target.partition(b" ")
+            dialog.on_target_refresh(contact, real_address, b"", b"")
 
 
 def _with_callee_routes(
@@ -158,6 +164,8 @@ def _with_callee_routes(
 ) -> TopologyHidingState:
     """Return the hiding state with the callee's route set from a response's Record-Route."""
     if len(routes) == 1:
+        if routes[0] == hiding_state.own_routes and not hiding_state.routes_to_callee:
+            return hiding_state
         return TopologyHidingState(
             hiding_state.flags,
             hiding_state.call_id_prefix,
@@ -183,14 +191,15 @@ def _store_hiding_state(
     signer: Signer, response: Message, hiding_state: TopologyHidingState, dialog: Dialog
 ) -> None:
     """Store a callee's hiding state (route set and masked Call-ID) in the dialog record."""
-    shown = external_call_id(
+    if stores_own_routes(dialog.encoded_record, response.to_tag, hiding_state):
+        return
+    masked = external_call_id(
         signer, hiding_state.call_id_prefix, response.call_id, response.from_tag
     )
-    call_id = b"" if shown == response.call_id else shown
-    if not stores_own_routes(dialog.encoded_record, response.to_tag, hiding_state):
-        dialog.update_extensions(
-            partial(hiding_state_extension_fields, response.to_tag, hiding_state, call_id)
-        )
+    call_id = b"" if masked == response.call_id else masked
+    dialog.update_extensions(
+        partial(hiding_state_extension_fields, response.to_tag, hiding_state, call_id)
+    )
 
 
 def hide_local_response(relay: Relay, datagram: bytes) -> bytes:

@@ -1,0 +1,19 @@
+cimport cython
+
+from proxy.core.signing.encryption cimport decrypt_token
+from proxy.core.signing.signer cimport Signer
+from proxy.dialog.topology_hiding cimport TopologyHidingState, find_parameter_value
+from proxy.sip.grammar cimport slice_bytes
+from proxy.sip.message cimport Message
+
+cdef int VIA_TOKEN_FIELDS
+
+
+@cython.final
+cdef class ViaToken:
+    cdef bytes kind, translation, lower_vias, sender_target, session_timer
+    cdef TopologyHidingState hiding_state
+
+
+@cython.locals(at="int *", text=bytes, texts=list, first=bytes, token=ViaToken)
+cpdef ViaToken read_via_token(Signer signer, Message response)
