@@ -33,9 +33,9 @@ cdef class GatewayResult:
 cdef class GatewayFailover:
     cdef ProxyRequest request
     cdef InstalledGateways gateways
-    cdef long long at_most
+    cdef long long max_attempts
     cdef int first_branch
-    cdef object try_next, timeout, silence, where, key, ringing
+    cdef object try_next, timeout, response_timeout, gateway_set, key, ringing_timer
     cdef str resource
     cdef readonly GatewayResult result
     cdef list targets
@@ -47,9 +47,9 @@ cdef class GatewayFailover:
     cdef Outcome outcome
     cdef Gateway gateway
     cdef double started_at
-    cdef TrunkAuthentication login
+    cdef TrunkAuthentication authentication
     cdef init_failover(
-        self, ProxyRequest request, long long at_most, object try_next, object timeout,
+        self, ProxyRequest request, long long max_attempts, object try_next, object timeout,
         str resource)
     @cython.locals(gateways=InstalledGateways, members=GatewaySet, name=str, resource=str)
     cdef _select_set(self)
@@ -72,8 +72,8 @@ cdef class GatewayFailover:
 
 @cython.locals(failover=GatewayFailover)
 cpdef object relay_to(
-    ProxyRequest request, object gateway_set, object key, long long at_most, object try_next,
-    object timeout, object silence, str resource=*)
+    ProxyRequest request, object gateway_set, object key, long long max_attempts, object try_next,
+    object timeout, object response_timeout, str resource=*)
 cdef object _default_key(ProxyRequest request, GatewaySet members)
 @cython.locals(request_uri=bytes, uri=Uri, number=bytes, is_rewritten=bint)
 cdef Target _target_at_gateway(ProxyRequest request, Gateway gateway)

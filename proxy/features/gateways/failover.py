@@ -109,16 +109,17 @@ def relay_to(
     request: ProxyRequest,
     gateway_set: str | Routes,
     key: str | bytes | None,
-    at_most: int,
+    max_attempts: int,
     try_next: Collection[int],
     timeout: float | None,
-    silence: float | None,
+    response_timeout: float | None,
     resource: str = "",
 ) -> Awaitable[GatewayResult]:
     """Return an awaitable that forwards a request to a gateway set, and gives a `GatewayResult`."""
     failover = GatewayFailover.__new__(GatewayFailover)
-    failover.init_failover(request, at_most, try_next, timeout, resource)
-    failover.where, failover.key, failover.silence = gateway_set, key, silence
+    failover.init_failover(request, max_attempts, try_next, timeout, resource)
+    failover.gateway_set, failover.key = gateway_set, key
+    failover.response_timeout = response_timeout
     return failover
 
 
@@ -129,14 +130,14 @@ class GatewayFailover:
     step, or None when `result` is complete.
     """
 
-    where: str | Routes
+    gateway_set: str | Routes
     key: str | bytes | None
-    silence: float | None
+    response_timeout: float | None
 
     def __await__(self) -> Generator[Pending, None, GatewayResult]:
         self.is_awaited = True
         if self.request.in_dialog:
-            relaying = _relay_in_dialog(self.request, self.timeout, self.silence)
+            relaying = _relay_in_dialog(self.request, self.timeout, self.response_timeout)
             return (yield from relaying.__await__())
         self._select_set()
         pending = self.try_next_gateway()
@@ -153,7 +154,7 @@ class GatewayFailover:
     def init_failover(
         self,
         request: ProxyRequest,
-        at_most: int,
+        max_attempts: int,
         try_next: Collection[int],
         timeout: float | None,
         resource: str,
@@ -161,7 +162,7 @@ class GatewayFailover:
         """Initialise the state; this is cheaper than passing arguments to `__init__`."""
         self.is_awaited = False
         self.request = request
-        self.at_most = at_most
+        self.max_attempts = max_attempts
         self.try_next = try_next
         self.timeout = timeout
         self.resource = resource  # the load_balancer resource that the call needs; "" for none
@@ -174,8 +175,8 @@ class GatewayFailover:
         self.outcome: Outcome | None = None
         self.gateway: Gateway | None = None
         self.started_at = 0.0
-        self.login: TrunkAuthentication | None = None
-        self.ringing: RingingTimer | None = None
+        self.authentication: TrunkAuthentication | None = None
+        self.ringing_timer: RingingTimer | None = None
         self.is_replayed = False  # it had failed before the call was taken over
 
     def _select_set(self) -> None:
@@ -183,19 +184,19 @@ class GatewayFailover:
         gateways = self.request.worker.features.get(Gateways)
         if gateways is None:
             raise RuntimeError("this node has no gateways")
-        self.gateways, where, resource = gateways, self.where, self.resource
-        if isinstance(where, str):
-            name, members = where, gateways.get_gateway_set(where)
+        self.gateways, gateway_set, resource = gateways, self.gateway_set, self.resource
+        if isinstance(gateway_set, str):
+            name, members = gateway_set, gateways.get_gateway_set(gateway_set)
             if resource:
                 members = gateways.filter_by_resource(members, resource)
-        elif resource and not where.set_name:
+        elif resource and not gateway_set.set_name:
             raise ValueError("resource cannot be used with routes from dr_rules")
         else:
-            name, members = where.set_name, where
+            name, members = gateway_set.set_name, gateway_set
         self.members = members
         self.timeouts = gateways.get_timeouts(name)
-        if self.silence is None:
-            self.silence = self.timeouts.silence
+        if self.response_timeout is None:
+            self.response_timeout = self.timeouts.response_timeout
         self.key = self.key or _default_key(self.request, members)
         self._start_selection()
 
@@ -216,7 +217,7 @@ class GatewayFailover:
             if gateway is None and not tried and self._should_wait_for_quota():
                 self.may_wait_for_quota = False
                 return request.pause(QUOTA_WAIT_S)
-            if gateway is None or 0 < self.at_most <= len(tried):
+            if gateway is None or 0 < self.max_attempts <= len(tried):
                 break
             if self._acquire_channel(gateway, True):
                 record_trial_call(self.gateways.table, gateway.row, request.worker.wall_ms)
@@ -287,7 +288,7 @@ class GatewayFailover:
 
     def has_alternative(self) -> bool:
         """Return True if an untried gateway has capacity and another attempt is allowed."""
-        if 0 < self.at_most <= len(self.result.tried):
+        if 0 < self.max_attempts <= len(self.result.tried):
             return False
         for gateway in self.members.members:
             if gateway not in self.selector.tried and is_channel_free(
@@ -309,14 +310,14 @@ class GatewayFailover:
         self.result.tried.append(gateway)
         self.targets.append(target)
         self.gateway, self.started_at = gateway, request.worker.now
-        self.login = self.ringing = None
+        self.authentication = self.ringing_timer = None
         return self._send(target)
 
     def _send(self, target: Target) -> Pending | None:
         """Forward the request to the current gateway, and start its ringing timeout."""
         request, replay = self.request, self.request.replay
         self.is_replayed = replay is not None and replay.next_branch().failure_status > 0
-        outcome = self.outcome = request.relay([target], self.timeout, self.silence)
+        outcome = self.outcome = request.relay([target], self.timeout, self.response_timeout)
         fork = self.fork = request.context
         if fork is None or request.answered or request.dropped:  # ended before it could be sent
             self.result.status = outcome.status
@@ -324,10 +325,12 @@ class GatewayFailover:
         if self.first_branch < 0:
             self.first_branch = len(fork.branches) - 1
         fork.ignored_ring_status = 183 if self.timeouts.next_after_183 else 0
-        if self.ringing is not None:  # resent with credentials: the first timeout keeps running
-            self.ringing.branch = fork.branches[-1]
-        elif self.timeouts.ringing_within and request.relaying.invite:
-            self.ringing = RingingTimer(fork, self.timeouts.ringing_within, self.has_alternative)
+        if self.ringing_timer is not None:  # resent with credentials; the timeout keeps running
+            self.ringing_timer.branch = fork.branches[-1]
+        elif self.timeouts.max_post_dial_delay and request.relaying.invite:
+            self.ringing_timer = RingingTimer(
+                fork, self.timeouts.max_post_dial_delay, self.has_alternative
+            )
         return outcome
 
     def on_awaited(self) -> Pending | None:
@@ -345,8 +348,8 @@ class GatewayFailover:
         is_rejected = is_challenged(gateway, branch)
         if is_rejected and self._prepare_credentials(gateway, target, branch):
             return self._send(target)
-        if self.login is not None:
-            self.login.restore_cseq()
+        if self.authentication is not None:
+            self.authentication.restore_cseq()
         if not self.is_replayed:
             record_gateway_result(self.request, self.gateways, gateway, branch, self.started_at)
         if is_rejected:
@@ -360,16 +363,18 @@ class GatewayFailover:
             release_channel(self.request, gateway, self.resource)
         may_fail_over = (
             self.request.replay is not None
-            or (self.ringing is not None and self.ringing.expired)
+            or (self.ringing_timer is not None and self.ringing_timer.expired)
             or (not branch.ringing_since and branch.status in self.try_next)
         )
         return self.try_next_gateway() if may_fail_over else None
 
     def _prepare_credentials(self, gateway: Gateway, target: Target, branch: Branch) -> bool:
         """Add the trunk's credentials after a challenge; return False if they were rejected."""
-        if self.login is None:
-            self.login = TrunkAuthentication(self.gateways, self.request.relaying, gateway, target)
-        return self.login.prepare_retry(branch)
+        if self.authentication is None:
+            self.authentication = TrunkAuthentication(
+                self.gateways, self.request.relaying, gateway, target
+            )
+        return self.authentication.prepare_retry(branch)
 
     def _on_accepted(self, fork: Fork, current_gateway: Gateway) -> None:
         """Record which gateway responded with 2xx; it may be an earlier one that had timed out."""

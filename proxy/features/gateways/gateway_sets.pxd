@@ -14,7 +14,7 @@ cdef int ORDER_BY_FREE_CAPACITY
 
 @cython.final
 cdef class FailoverTimeouts:
-    cdef readonly double silence, ringing_within
+    cdef readonly double response_timeout, max_post_dial_delay
     cdef readonly bint next_after_183
 
 cdef class Gateways(Feature):

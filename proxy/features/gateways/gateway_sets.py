@@ -42,11 +42,11 @@ class FailoverTimeouts:
     def __init__(
         self,
         response_timeout: float = 4.0,
-        ringing_within: float = 0.0,
+        max_post_dial_delay: float = 0.0,
         next_after_183: bool = False,
     ) -> None:
-        self.silence = response_timeout  # seconds until the first response
-        self.ringing_within = ringing_within  # seconds until ringing; 0: no limit
+        self.response_timeout = response_timeout  # seconds until the first response
+        self.max_post_dial_delay = max_post_dial_delay  # seconds until ringing; 0: no limit
         self.next_after_183 = next_after_183  # a 183 does not count as ringing
 
 

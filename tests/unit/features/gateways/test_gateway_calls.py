@@ -274,8 +274,8 @@ def test_gateway_result_excludes_earlier_responses_of_phones(tmp_path: Path) -> 
 
 def test_prefix_routes_use_response_timeout_of_their_own_set(tmp_path: Path) -> None:
     sets = {"a": {"table": "dr_gateways", "silence": 2}, "b": {"table": "dispatcher", "silence": 9}}
-    patience = with_policy(tmp_path, "pass", gateways=sets).world.worker.features[Gateways].timeouts
-    assert [patience[name].silence for name in ("", "a", "b")] == [2, 2, 9]
+    timeouts = with_policy(tmp_path, "pass", gateways=sets).world.worker.features[Gateways].timeouts
+    assert [timeouts[name].response_timeout for name in ("", "a", "b")] == [2, 2, 9]
 
 
 def test_removed_gateway_is_no_longer_matched_by_source(tmp_path: Path) -> None:

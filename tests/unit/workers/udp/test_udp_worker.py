@@ -184,7 +184,7 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tm
     follower = GatewayUpdater(child, worker, engines)
     gateways = worker.features.get(Gateways)
     assert [*gateways.sources.addresses_by_name()] == ["teams"], "it is known when it calls"
-    assert gateways.timeouts["phones"].silence == 3
+    assert gateways.timeouts["phones"].response_timeout == 3
     assert gateways.table.is_disabled(gateways.table.find_row(b"teams"))
     configure("192.0.2.8:2223")
     worker.identity = ServerIdentity([V4], ())  # as after a reload
