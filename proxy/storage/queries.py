@@ -15,10 +15,9 @@ from typing import Final, NamedTuple
 
 import cython
 
-from proxy.sip.draft import BytesBuilder
-
 if not cython.compiled:
-    from proxy.shm.words import get_u16, get_u32
+    from proxy.shm.words import frozen_copy, get_u16, get_u32, put_u16, put_u32, zeroed_buffer
+    from proxy.sip.draft import put_bytes
 
 Fields = list[bytes | None]
 
@@ -26,7 +25,6 @@ _QUERY_HEADER: Final = struct.Struct("<BHI")
 _RESULT_HEADER: Final = struct.Struct("<IBB")
 _NULL_FIELD_LENGTH: Final = 0xFFFF_FFFF
 _MAX_FIELDS: Final = 0xFFFF
-_ALL_BYTE_VALUES: Final = bytes(range(256))
 
 
 class QueryKind(enum.IntEnum):
@@ -85,18 +83,18 @@ class QueryResultPart(NamedTuple):
 
 def encode_storage_query(query: StorageQuery) -> bytes:
     """Serialize a storage query."""
-    kind, asker, number, fields = query
-    return _encode_rows(_QUERY_HEADER.pack(kind, asker, number), [fields])
+    kind, sender, number, fields = query
+    return _encode_rows(_QUERY_HEADER.pack(kind, sender, number), [fields])
 
 
 def decode_storage_query(data: bytes) -> StorageQuery:
     """Parse a storage query. Raise ValueError if the message is truncated."""
     try:
         fields, _ = _decode_fields(data, _QUERY_HEADER.size)
-        kind, asker, number = _QUERY_HEADER.unpack_from(data)
+        kind, sender, number = _QUERY_HEADER.unpack_from(data)
     except struct.error:
         raise ValueError("truncated query") from None
-    return StorageQuery(kind, asker, number, fields)
+    return StorageQuery(kind, sender, number, fields)
 
 
 def encode_result_part(part: QueryResultPart) -> bytes:
@@ -121,24 +119,32 @@ def decode_result_part(data: bytes) -> QueryResultPart:
 
 def _encode_rows(header: bytes, rows: list[Fields]) -> bytes:
     """Serialize the rows of a result, or the fields of a query as one row, after `header`."""
-    draft = BytesBuilder()  # not shared, because several threads send queries
-    draft.add(header)
+    size = len(header)
+    for fields in rows:
+        size += 2 + encoded_fields_size(fields)
+    buffer = zeroed_buffer(size)
+    p, at = buffer, len(header)
+    put_bytes(p, 0, header, 0, at)
     for fields in rows:
         if len(fields) > _MAX_FIELDS:
             raise ValueError("too many fields")
-        _append_integer(draft, len(fields), 2)
+        put_u16(p, at, len(fields))
+        at += 2
         for field in fields:
-            _append_integer(draft, _NULL_FIELD_LENGTH if field is None else len(field), 4)
+            put_u32(p, at, _NULL_FIELD_LENGTH if field is None else len(field))
+            at += 4
             if field is not None:
-                draft.add(field)
-    return draft.to_bytes()
+                put_bytes(p, at, field, 0, len(field))
+                at += len(field)
+    return frozen_copy(buffer)
 
 
-def _append_integer(buffer: BytesBuilder, value: int, size: int) -> None:
-    """Append a little-endian integer of `size` bytes."""
-    for index in range(size):
-        byte = value >> 8 * index & 0xFF
-        buffer.add_slice(_ALL_BYTE_VALUES, byte, byte + 1)
+def encoded_fields_size(fields: Fields) -> int:
+    """Return the bytes that the fields and their lengths take in a message."""
+    size = 0
+    for field in fields:
+        size += 4 if field is None else 4 + len(field)
+    return size
 
 
 def _decode_fields(data: bytes, at: int) -> tuple[Fields, int]:

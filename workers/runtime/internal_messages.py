@@ -7,6 +7,7 @@ so the sender must tolerate the loss or retry.
 from __future__ import annotations
 
 import enum
+import threading
 import time
 from collections import deque
 from typing import Final
@@ -17,7 +18,7 @@ from proxy.shm.inbox import Inbox
 from proxy.shm.wanted_events import POLICY_EVENT_MESSAGE
 from proxy.sip.scanner import hash_call_id
 from workers.runtime.child import ChildProcessContext
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import push_and_wake
 from workers.tables.shared_files import draining_calls_file_name, inbox_file_name
 
 CLUSTERER: Final = 0xFFFF  # pseudo worker index that addresses the clusterer
@@ -69,13 +70,10 @@ def send_internal_message(
 
     `worker` is the index of a SIP worker, or `CLUSTERER` for the clusterer process.
     """
+    data = message.to_bytes(1, "little") + data
     if worker == CLUSTERER:
-        mailbox = child.clusterer_mailbox
-        if mailbox is None:
-            return False
-    else:
-        mailbox = Mailbox(get_worker_inbox(child, worker), child.inbox_eventfds[worker])
-    return mailbox.put(message.to_bytes(1, "little") + data)
+        return child.clusterer_mailbox is not None and child.clusterer_mailbox.put(data)
+    return push_and_wake(get_worker_inbox(child, worker), child.inbox_eventfds[worker], data)
 
 
 def get_worker_inbox(child: ChildProcessContext, worker_index: int) -> Inbox:
@@ -133,25 +131,28 @@ class RetryingInboxSender:
     """Sends internal messages, retrying while a worker's inbox is full or locked.
 
     An inbox stays locked while the lock holder is descheduled; on an overloaded machine that can
-    last longer than a push to the inbox may wait.
+    last longer than a push to the inbox may wait. Several threads may use one sender.
     """
 
     def __init__(self, child: ChildProcessContext) -> None:
         self.child = child
         self.pending: deque[tuple[float, int, int, bytes]] = deque(maxlen=MAX_QUEUED_MESSAGES)
+        self._lock = threading.Lock()
 
     def send(self, worker: int, message: int, data: bytes) -> None:
         """Send a message to a worker, or queue it if that fails or older messages are queued."""
-        if self.pending or not send_internal_message(self.child, worker, message, data):
-            self.pending.append((time.monotonic() + MESSAGE_TTL_S, worker, message, data))
+        with self._lock:
+            if self.pending or not send_internal_message(self.child, worker, message, data):
+                self.pending.append((time.monotonic() + MESSAGE_TTL_S, worker, message, data))
 
     def retry_pending(self, now: float) -> None:
         """Retry the queued messages, preserving the order per worker."""
         stuck: set[int] = set()
-        for _ in range(len(self.pending)):
-            until, worker, message, data = self.pending.popleft()
-            if until <= now:
-                continue
-            if worker in stuck or not send_internal_message(self.child, worker, message, data):
-                stuck.add(worker)
-                self.pending.append((until, worker, message, data))
+        with self._lock:
+            for _ in range(len(self.pending)):
+                until, worker, message, data = self.pending.popleft()
+                if until <= now:
+                    continue
+                if worker in stuck or not send_internal_message(self.child, worker, message, data):
+                    stuck.add(worker)
+                    self.pending.append((until, worker, message, data))

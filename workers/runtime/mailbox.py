@@ -8,8 +8,22 @@ from dataclasses import dataclass
 
 from proxy.constants import INTERNAL_LISTENER
 from proxy.shm.arena import Arena
-from proxy.shm.inbox import FULL, QUEUED_NEEDS_WAKEUP, Inbox
+from proxy.shm.inbox import FULL, Inbox
 from workers.system.wakeups import signal_eventfd
+
+
+def push_and_wake(inbox: Inbox, eventfd: int, data: bytes) -> bool:
+    """Append an internal message to a ring; return False if the ring is full.
+
+    A sleeping reader is woken once, however many messages arrive before it runs.
+    """
+    if inbox.push(INTERNAL_LISTENER, b"", 0, data) == FULL:
+        return False
+    request_id = inbox.wakeup_request_id()
+    if request_id:
+        signal_eventfd(eventfd)
+        inbox.mark_wakeup_sent(request_id)
+    return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,10 +51,7 @@ class Mailbox:
 
     def put(self, data: bytes) -> bool:
         """Append a message and wake the reader; return False if the ring is full."""
-        outcome = self.inbox.push(INTERNAL_LISTENER, b"", 0, data)
-        if outcome == QUEUED_NEEDS_WAKEUP:
-            signal_eventfd(self.eventfd)
-        return outcome != FULL
+        return push_and_wake(self.inbox, self.eventfd, data)
 
     def clear_wakeup(self) -> None:
         """Reset the eventfd after it has woken the mailbox's reader.

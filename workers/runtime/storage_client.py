@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import select
 import time
-from functools import cached_property
 from typing import Final, NamedTuple
 
 import orjson
@@ -28,7 +27,7 @@ from proxy.storage.queries import (
 from proxy.transaction.timers import TimerOwner
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage
-from workers.runtime.mailbox import Mailbox
+from workers.runtime.mailbox import Mailbox, push_and_wake
 
 QUERY_NUMBER_MASK: Final = 0xFFFF_FFFF
 RETRY_DELAY_S: Final = 0.1
@@ -45,12 +44,13 @@ class StorageResult(NamedTuple):
     rows: list[Fields]
 
 
-class InFlightStorageQuery(NamedTuple):
+class InFlightStorageQuery:
     """A storage query that has been sent, with the result rows received so far."""
 
-    pending: Pending
-    rows: list[Fields]
-    expires_at: float
+    def __init__(self, pending: Pending, expires_at: float) -> None:
+        self.pending = pending
+        self.rows: list[Fields] = []
+        self.expires_at = expires_at
 
 
 UNAVAILABLE: Final = StorageResult(int(QueryStatus.UNAVAILABLE), [])
@@ -125,17 +125,11 @@ class StorageClient:
         self.open_queries: dict[int, InFlightStorageQuery] = {}
         worker.internal_messages[int(InternalMessage.STORAGE_RESULT)] = self.on_result_part
 
-    @cached_property
-    def mailbox(self) -> Mailbox:
-        """The mailbox of the storage process."""
-        return storage_mailbox(self.child)
-
     def query(self, kind: int, fields: Fields, pending: Pending, seconds: float = 0.0) -> None:
-        """Send a query; `pending` finishes with a `StorageResult`, or as `TIMED_OUT` after
-        `seconds`.
+        """Send a query; `pending` finishes with a `StorageResult`, or as `TIMED_OUT`.
 
-        0 seconds means the configured timeout. The result is `UNAVAILABLE` if storage is not in
-        use.
+        `seconds` is the time limit; 0 means the configured timeout. The result is `UNAVAILABLE` if
+        storage is not in use.
         """
         if not self.is_enabled:
             pending.finish(UNAVAILABLE)
@@ -148,29 +142,30 @@ class StorageClient:
         message = encode_storage_query(StorageQuery(kind, self.child.index, self.number, fields))
         self._drop_expired_queries()
         self.open_queries[self.number] = InFlightStorageQuery(
-            pending, [], self.worker.now + LATE_RESULT_WINDOW_S
+            pending, self.worker.now + LATE_RESULT_WINDOW_S
         )
         self.enqueue_query(message, pending)
 
     def enqueue_query(self, message: bytes, pending: Pending) -> None:
         """Put a query into the storage mailbox; retry shortly if it is full or locked."""
-        if not self.mailbox.put(message):
+        wake_fd = self.child.reader_eventfds[READER_STORAGE]
+        if not push_and_wake(self.child.tables.storage_queries, wake_fd, message):
             again = StorageQueryRetryTimer(self, message, pending)
             self.worker.layer.timers.start(self.worker.now, RETRY_DELAY_S, again, 0)
 
     def on_result_part(self, data: bytes) -> None:
         """Handle one part of a query result, and finish the query on the last part."""
         try:
-            part = decode_result_part(data)
+            query_id, status, has_more, rows = decode_result_part(data)
         except ValueError:
             return
-        if part.query_id not in self.open_queries:
+        in_flight = self.open_queries.get(query_id)
+        if in_flight is None:
             return
-        in_flight = self.open_queries[part.query_id]
-        in_flight.rows.extend(part.rows)
-        if not part.has_more:
-            del self.open_queries[part.query_id]
-            in_flight.pending.finish(StorageResult(part.status, in_flight.rows))
+        in_flight.rows.extend(rows)
+        if not has_more:
+            del self.open_queries[query_id]
+            in_flight.pending.finish(StorageResult(status, in_flight.rows))
 
     def _drop_expired_queries(self) -> None:
         """Discard the queries that timed out so long ago that a late result is of no use.

@@ -67,6 +67,7 @@ from workers.control.commands.command import CommandError
 from workers.control.health import current_health, get_health_sources
 from workers.control.metrics import NodePrometheusCollector
 from workers.control.status_page import StatusPage, run_button_action
+from workers.runtime import internal_messages
 from workers.runtime.bans import create_ban_manager
 from workers.runtime.child import ChildProcessContext
 from workers.runtime.dialogs import create_subscription_store
@@ -641,6 +642,7 @@ def test_command_results_match_transcript(
         monkeypatch.setattr(ChildProcessContext, "heartbeat", lambda _: others.beat())
         if "too much" in title:
             monkeypatch.setattr(Mailbox, "put", lambda *_: False)
+            monkeypatch.setattr(internal_messages, "push_and_wake", lambda *_: False)
             child.clusterer_mailbox.put = lambda _: False
         monkeypatch.setattr(script_tables, "MAX_LISTED_RECORDS", 3)
         if title in {"gateways", "calls in profiles"}:  # what a node has said that is gone

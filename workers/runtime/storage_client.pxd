@@ -1,0 +1,26 @@
+cimport cython
+from proxy.core.context cimport WorkerContext
+from proxy.core.pending cimport Pending
+from workers.runtime.mailbox cimport push_and_wake
+
+@cython.final
+cdef class InFlightStorageQuery:
+    cdef Pending pending
+    cdef list rows
+    cdef double expires_at
+
+@cython.final
+cdef class StorageClient:
+    cdef readonly object child
+    cdef readonly WorkerContext worker
+    cdef public double query_timeout_s
+    cdef public bint is_enabled
+    cdef readonly long long number
+    cdef readonly dict open_queries
+    @cython.locals(message=bytes)
+    cpdef query(self, object kind, list fields, Pending pending, double seconds=*)
+    cpdef enqueue_query(self, bytes message, Pending pending)
+    @cython.locals(in_flight=InFlightStorageQuery)
+    cpdef on_result_part(self, bytes data)
+    @cython.locals(in_flight=InFlightStorageQuery)
+    cdef _drop_expired_queries(self)
