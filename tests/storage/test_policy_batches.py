@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import queue
+import threading
 import time
 from collections.abc import Iterator
 from types import SimpleNamespace
@@ -77,7 +79,7 @@ def test_a_value_that_the_driver_rejects_fails_only_its_execution(mariadb, run_b
 
 
 def test_a_long_batch_is_sent_in_several_parts(mariadb, run_batch, monkeypatch):
-    monkeypatch.setattr(driver_statements, "MAX_PIPELINED_CHARACTERS", 20)
+    monkeypatch.setattr(driver_statements, "MAX_PIPELINED_BYTES", 20)
     assert run_batch([mariadb.url("batches")], "SELECT :v", [1, 2, 3, 4, 5]) == [
         b"%d" % each for each in range(1, 6)
     ]
@@ -103,7 +105,10 @@ def test_only_queries_that_are_known_to_be_fast_are_batched(monkeypatch):
     def batch_sizes(kind: int, fields: Any, count: int) -> list[int]:
         for _ in range(count):
             pool.submit(StorageQuery(kind, 0, 0, fields))
-        return [len(pool.wait_for_next_batch([])) for _ in range(pool.batches.qsize())]
+        batches = [pool.wait_for_next_batch([]) for _ in range(pool.batches.qsize())]
+        for batch in batches:
+            pool.close_batch(batch)
+        return [len(batch) for batch in batches]
 
     query = (QueryKind.QUERY, encode_sql_query(select, {}, 1.0))
     assert batch_sizes(*query, 2) == [1, 1]
@@ -114,3 +119,26 @@ def test_only_queries_that_are_known_to_be_fast_are_batched(monkeypatch):
     assert batch_sizes(QueryKind.CHANGE, encode_sql_write(delete, {}, 1.0), 2) == [1, 1]
     pool._record_duration(select, time.monotonic() - 2 * SLOW_BATCH_S)
     assert batch_sizes(*query, 2) == [1, 1]
+
+
+@pytest.mark.parametrize(("collect_s", "is_first_stuck"), [(600.0, False), (0.001, True)])
+def test_a_batch_waits_briefly_for_the_previous_one(collect_s, is_first_stuck, monkeypatch):
+    monkeypatch.setattr(policy_sql_pool, "MAX_COLLECT_S", collect_s)
+    pool, may_finish = make_pool([]), threading.Event()
+    sizes: queue.SimpleQueue[int] = queue.SimpleQueue()
+    monkeypatch.setattr(
+        pool, "_run_batch", lambda _, __, batch: (sizes.put(len(batch)), may_finish.wait())
+    )
+    pool._record_duration("SELECT 1", time.monotonic() + 60)
+    query = StorageQuery(QueryKind.QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 1.0))
+    pool.submit(query)
+    assert sizes.get() == 1
+    pool.submit(query)
+    if is_first_stuck:
+        assert sizes.get() == 1
+    else:
+        while not pool.batches.empty():  # until another thread has the second batch
+            time.sleep(0.001)
+        pool.submit(query)
+    may_finish.set()
+    assert is_first_stuck or sizes.get() == 2

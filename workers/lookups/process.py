@@ -40,6 +40,7 @@ from workers.runtime.child import ChildProcessContext
 from workers.runtime.internal_messages import InternalMessage, RetryingInboxSender
 from workers.runtime.mailbox import Mailbox
 from workers.system.descriptors import raise_open_file_limit
+from workers.system.priority import use_batch_scheduling
 
 if TYPE_CHECKING:
     from workers.lookups.certificate_service import CertificateService
@@ -56,6 +57,7 @@ def run(child: ChildProcessContext) -> int:
     """Serve HTTP lookups until the process is told to stop; return the exit code."""
     assert child.lookups_mailbox is not None
     raise_open_file_limit()
+    use_batch_scheduling()
     return asyncio.run(HttpLookupService(child, child.lookups_mailbox).serve())
 
 

@@ -42,7 +42,6 @@ SQLITE_BUSY_MS: Final = 1_000
 SQLITE_STEPS_PER_CHECK: Final = 10_000  # SQLite VM steps between deadline checks
 WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE", "REPLACE")
 SLOW_QUERY_S: Final = SLOW_THRESHOLD_US / 1_000_000
-STARTED_AT_KEY: Final = "began"  # key in `connection.info` for a statement's start time
 DRIVERS: Final = {"mysql": "mysqldb", "mariadb": "mysqldb", "postgresql": "psycopg"}
 ROLE_CHECK_S: Final = 1.0  # interval between checks whether a server is read-only
 READ_ONLY_ERROR: Final = "the server is read-only"
@@ -443,18 +442,20 @@ def redact_url(url: URL) -> str:
 
 def install_statement_counters(counters: Counters, engines: Engine | type[Engine] = Engine) -> None:
     """Register event hooks that count all SQL statements and the slow ones."""
+    started_at: dict[int, float] = {}  # by thread, which runs one statement at a time
 
-    def begins(connection: Connection, *_: Any) -> None:
+    def begins(*_: Any) -> None:
         counters.add(SQL_TOTAL_QUERIES)
-        connection.info[STARTED_AT_KEY] = time.monotonic()
+        started_at[threading.get_ident()] = time.monotonic()
 
-    def ends(connection: Connection, *_: Any) -> None:
-        if time.monotonic() - connection.info.pop(STARTED_AT_KEY, inf) > SLOW_QUERY_S:
+    def ends(*_: Any) -> None:
+        if time.monotonic() - started_at.pop(threading.get_ident(), inf) > SLOW_QUERY_S:
             counters.add(SQL_SLOW_QUERIES)
 
     def fails(context: ExceptionContext) -> None:
         if context.connection is not None and not context.connection.invalidated:
-            ends(context.connection)
+            ends()
+        started_at.pop(threading.get_ident(), None)
 
     event.listen(engines, "before_cursor_execute", begins)
     event.listen(engines, "after_cursor_execute", ends)

@@ -1,4 +1,4 @@
-"""Runs the queries of policies on the cursors of the MySQL and SQLite drivers.
+"""Runs the queries of policies directly on the MySQL and SQLite drivers.
 
 SQLAlchemy's statement and result objects would cost several times as much as the query itself.
 """
@@ -15,7 +15,7 @@ from sqlalchemy.exc import DBAPIError
 
 from proxy.features.lookups.sql_query import PLACEHOLDER_PATTERN, SqlParameterValue
 
-MAX_PIPELINED_CHARACTERS: Final = 65_536  # far below the smallest `max_allowed_packet` in use
+MAX_PIPELINED_BYTES: Final = 65_536  # far below the smallest `max_allowed_packet` in use
 
 Values = dict[str, SqlParameterValue]
 ResultSet = tuple[Sequence[str], Iterable[Sequence[Any]]]  # column names, and rows as they arrive
@@ -45,58 +45,64 @@ def query_mysql(connection: Connection, statement: str, parameters: Sequence[Val
     Only the leading sets may be run. The server stops at the first query that fails.
     """
     driver: Any = connection.connection.driver_connection
-    dialect: Any = connection.dialect
-    # A LIMIT in the statement overrides `sql_select_limit`, so the driver must not buffer rows.
-    cursor = driver.cursor(dialect._sscursor)
-    is_pipelined = dialect.driver == "mysqldb"  # other drivers forbid multiple statements
-    queries = _bind_values(cursor, statement, parameters if is_pipelined else parameters[:1])
-    arguments = (connection, cursor, statement, (), None, False)
+    queries = _bind_values(driver, statement, parameters)
+    arguments = (connection, None, statement, (), None, False)
     before = connection.dispatch.before_cursor_execute  # these two count the statement
     after = connection.dispatch.after_cursor_execute
     for number in range(1, len(queries) + 1):
         before(*arguments)
         try:
             if number == 1:
-                cursor.execute(";".join(queries))
+                driver.query(b";".join(queries))
             else:
-                cursor.nextset()
+                driver.next_result()
+            # A LIMIT in the statement overrides `sql_select_limit`, so rows must not be buffered.
+            result = driver.use_result()
         finally:
             after(*arguments)
         try:
-            yield [column[0] for column in cursor.description], iter(cursor.fetchone, None)
+            yield [column[0] for column in result.describe()], _fetch_rows(result)
         except GeneratorExit:
-            if number < len(queries):  # closing the cursor would wait for the remaining queries
+            if number < len(queries):  # or the next query would wait for the remaining ones
                 connection.invalidate()
-                return
-            break
-    cursor.close()
+            else:
+                result.discard()
+            return
 
 
-def _bind_values(cursor: Any, statement: str, parameters: Sequence[Values]) -> list[str]:
+def _fetch_rows(result: Any) -> Iterator[Sequence[Any]]:
+    while rows := result.fetch_row():
+        yield rows[0]
+
+
+def _bind_values(driver: Any, statement: str, parameters: Sequence[Values]) -> list[bytes]:
     """Return the SQL statement once per set of parameter values, with the values escaped in it.
 
     The list stops at a size limit, and before a set of values that the driver rejects. Such a set
     raises its exception only when it is first in a later call, so that it fails no other query.
     """
-    template = _mysql_template(statement)
-    queries = [cursor.mogrify(template, parameters[0])]
-    size = len(queries[0])
-    for values in parameters[1:]:
+    template, names = _mysql_template(statement, driver.encoding)
+    queries: list[bytes] = []
+    size = 0
+    for values in parameters:
         try:
-            query = cursor.mogrify(template, values)
-        except Exception:  # noqa: BLE001 - raised again in the next round trip
+            query = template % tuple([driver.literal(values[name]) for name in names])
+        except Exception:
+            if not queries:
+                raise
             break
         size += len(query)
-        if size > MAX_PIPELINED_CHARACTERS:
+        if queries and size > MAX_PIPELINED_BYTES:
             break
         queries.append(query)
     return queries
 
 
 @lru_cache(maxsize=1_000)
-def _mysql_template(statement: str) -> str:
-    """Replace each `:name` by the placeholder of the MySQL drivers."""
-    return PLACEHOLDER_PATTERN.sub(r"%(\1)s", statement.replace("%", "%%"))
+def _mysql_template(statement: str, encoding: str) -> tuple[bytes, list[str]]:
+    """Replace each `:name` by `%b`; return the encoded result and the names in order."""
+    template = PLACEHOLDER_PATTERN.sub("%b", statement.replace("%", "%%"))
+    return template.encode(encoding), PLACEHOLDER_PATTERN.findall(statement)
 
 
 @lru_cache(maxsize=1_000)

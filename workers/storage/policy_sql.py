@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
-from typing import Any, Final, TypeVar
+from typing import TypeVar
 
 from sqlalchemy import Connection, text
 
-from proxy.features.lookups.typed_columns import column_to_typed_field
-from proxy.limits.bounds import MAX_SQL_ROWS, SQL_RESULT_BYTES
-from proxy.storage.queries import Fields, QueryStatus, column_to_field
+from proxy.features.lookups.typed_columns import encode_result_rows
+from proxy.limits.bounds import MAX_SQL_ROWS
+from proxy.storage.queries import Fields, QueryStatus
 from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
@@ -22,8 +22,6 @@ from workers.storage.driver_statements import (
     query_sqlite,
     translating_driver_errors,
 )
-
-FIELD_OVERHEAD_BYTES: Final = 4  # the length prefix of each value in a result message
 
 Result = TypeVar("Result")
 StatusAndRows = tuple[int, list[Fields]]  # a `QueryStatus`; the column names, then the rows
@@ -72,7 +70,6 @@ class PolicySqlSession:
         first set of values that is still without a result. Columns are encoded as text, or with
         their type if `is_typed`.
         """
-        encode = column_to_typed_field if is_typed else column_to_field
         until = time.monotonic() + seconds
 
         def work(connection: Connection) -> None:
@@ -81,9 +78,12 @@ class PolicySqlSession:
             result_sets = self._execute(connection, statement, remaining, is_typed)
             with translating_driver_errors(connection), closing(result_sets):
                 for names, rows in result_sets:
-                    results.append(_encode_rows(names, rows, encode))
-                    # Advancing to the next result would buffer the rest of one that is too large.
-                    if results[-1][0] != QueryStatus.ANSWERED or time.monotonic() > until:
+                    encoded = encode_result_rows(names, rows, is_typed)
+                    if encoded is None:  # advancing to the next result would buffer the rest
+                        results.append((QueryStatus.TOO_LARGE, []))
+                        return
+                    results.append((QueryStatus.ANSWERED, encoded))
+                    if time.monotonic() > until:
                         return
 
         self._run(work)
@@ -108,24 +108,3 @@ class PolicySqlSession:
             except Exception as error:  # noqa: BLE001 - drivers also raise ValueError and others
                 self.database.drop_connection()
                 raise SqlStatementRejected(f"{type(error).__name__}: {error}"[:300]) from None
-
-
-def _encode_rows(
-    names: Sequence[str], rows: Iterable[Sequence[Any]], encode: Callable[[object], bytes | None]
-) -> StatusAndRows:
-    """Encode the column names and rows of a result, stopping as soon as it is too large."""
-    encoded: list[Fields] = [[column_to_field(name) for name in names]]
-    size = _encoded_size(encoded[0])
-    for row in rows:
-        encoded.append([encode(value) for value in row])
-        size += _encoded_size(encoded[-1])
-        if len(encoded) > MAX_SQL_ROWS + 1 or size > SQL_RESULT_BYTES:
-            return QueryStatus.TOO_LARGE, []
-    return QueryStatus.ANSWERED, encoded
-
-
-def _encoded_size(fields: Fields) -> int:
-    size = 0
-    for field in fields:
-        size += FIELD_OVERHEAD_BYTES + (len(field) if field else 0)
-    return size

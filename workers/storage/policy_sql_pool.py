@@ -1,11 +1,11 @@
 """The threads of the storage process that run the SQL statements of policies.
 
-Each thread has its own connections, and the database aborts statements that take too long. Results
-are passed back to the main loop, which alone communicates with workers.
+Each thread has its own connections and sends its results to the workers. The database aborts
+statements that take too long.
 
 Under load, waiting executions of the same query are run as a batch, which saves round trips and
 context switches. A query is batched only while it is known to be fast, because the members of a
-batch wait for each other.
+batch wait for each other. While one batch runs, the next one collects executions.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from math import ceil, inf
+from dataclasses import dataclass, field
+from math import ceil
 from typing import Final, NamedTuple
 
 from proxy.features.lookups.sql_query import SqlParameterValue, decode_sql_query
@@ -36,6 +37,7 @@ from workers.system.wakeups import signal_eventfd
 MAX_QUERY_THREADS: Final = 4
 MAX_QUEUED_QUERIES: Final = 1_000
 MAX_BATCH: Final = 32
+MAX_COLLECT_S: Final = 0.005  # how long a batch may wait for the previous one of its query
 SLOW_BATCH_S: Final = 0.1  # a query that takes longer, alone or as a batch, is not batched
 BATCHING_SUSPENDED_S: Final = 10.0  # for this long
 MAX_KNOWN_STATEMENTS: Final = 1_000
@@ -56,12 +58,16 @@ class PolicySqlJob(NamedTuple):
 Batch = list[PolicySqlJob]  # executions of one statement with one time limit
 
 
-class PolicySqlPool:
-    """A thread pool for the SQL statements of policies.
+@dataclass(slots=True)
+class StatementState:
+    """The batching state of one query."""
 
-    `PolicySqlPool.submit` queues a statement, and `PolicySqlPool.deliver_results` sends the results
-    to the workers.
-    """
+    batching_allowed_at: float
+    running: threading.Lock = field(default_factory=threading.Lock)  # held while a batch runs
+
+
+class PolicySqlPool:
+    """A thread pool for the SQL statements of policies."""
 
     def __init__(
         self,
@@ -74,16 +80,13 @@ class PolicySqlPool:
         self.databases = databases
         self.query_handler = query_handler
         self.batches: queue.SimpleQueue[Batch] = queue.SimpleQueue()
-        self.done: queue.SimpleQueue[tuple[Batch, list[StatusAndRows]]] = queue.SimpleQueue()
         self.threads: list[threading.Thread] = []
-        self.wake_fd = -1
+        self.wake_fd = -1  # wakes the main loop
         self._lock = threading.Lock()  # for the next two attributes
         self._queued_count = 0
         # Queued batches that can take more jobs, by kind, time limit and statement.
         self._open_batches: dict[tuple[int, float, str], Batch] = {}
-        self._batching_allowed_at: dict[
-            str, float
-        ] = {}  # by statement; absent until it has run once
+        self._statements: dict[str, StatementState] = {}  # those that have run at least once
 
     def submit(self, query: StorageQuery) -> None:
         """Queue a policy's statement; fail it at once if it is malformed or the queue is full."""
@@ -105,9 +108,7 @@ class PolicySqlPool:
                 batch.append(job)
                 return
             batch = [job]
-            if query.kind != QueryKind.CHANGE and now >= self._batching_allowed_at.get(
-                statement, inf
-            ):
+            if query.kind != QueryKind.CHANGE and self._batching_state(statement, now):
                 self._open_batches[key] = batch
         self.batches.put(batch)
         if len(self.threads) < MAX_QUERY_THREADS:
@@ -115,12 +116,10 @@ class PolicySqlPool:
             self.threads.append(thread)
             thread.start()
 
-    def deliver_results(self) -> None:
-        """Send the completed results to the workers."""
-        while not self.done.empty():
-            jobs, results = self.done.get()
-            for job, (status, rows) in zip(jobs, results, strict=True):
-                self.query_handler.send_result(job.query, status, rows)
+    def _batching_state(self, statement: str, now: float) -> StatementState | None:
+        """Return the state of a query that may be batched now, else None."""
+        state = self._statements.get(statement)
+        return state if state is not None and now >= state.batching_allowed_at else None
 
     def run_thread(self) -> None:
         """Run queued statements forever, on this thread's own connections."""
@@ -133,17 +132,31 @@ class PolicySqlPool:
         databases = list(zip(mine, 2 * list(self.databases), strict=True))
         while True:
             batch = self.wait_for_next_batch(databases)
-            began = time.monotonic()
-            jobs = [job for job in batch if job.deadline > began]  # the others have timed out
-            if not jobs:
-                continue
+            previous = self._batching_state(batch[0].statement, time.monotonic())
+            wait_s = MAX_COLLECT_S if len(batch) < MAX_BATCH else 0
+            is_locked = previous is not None and previous.running.acquire(timeout=wait_s)
+            self.close_batch(batch)
+            self._run_batch(readers, writers, batch)
+            if previous is not None and is_locked:
+                previous.running.release()
+
+    def _run_batch(
+        self, readers: list[PolicySqlSession], writers: list[PolicySqlSession], batch: Batch
+    ) -> None:
+        """Run the jobs that have not timed out yet, and send their results to the workers."""
+        began = time.monotonic()
+        jobs = [job for job in batch if job.deadline > began]
+        if not jobs:
+            return
+        if jobs[0].query.kind == QueryKind.CHANGE:
+            results = [self.run_write(writers, jobs[0], jobs[0].deadline - began)]
+        else:
             seconds = ceil((jobs[-1].deadline - began) / TIMEOUT_ROUNDING_S) * TIMEOUT_ROUNDING_S
-            if jobs[0].query.kind == QueryKind.CHANGE:
-                results = [self.run_write(writers, jobs[0], jobs[0].deadline - began)]
-            else:
-                results = self.run_queries(readers, jobs, seconds)
-                self._record_duration(jobs[0].statement, began)
-            self.done.put((jobs, results))
+            results = self.run_queries(readers, jobs, seconds)
+            self._record_duration(jobs[0].statement, began)
+        for job, (status, rows) in zip(jobs, results, strict=True):
+            self.query_handler.send_result(job.query, status, rows)
+        if self.query_handler.deliveries.pending:  # the main loop retries them
             signal_eventfd(self.wake_fd)
 
     def wait_for_next_batch(self, databases: list[tuple[Database, Database]]) -> Batch:
@@ -159,24 +172,25 @@ class PolicySqlPool:
                 if own.breaker.allowed:
                     each.is_available()
             with suppress(queue.Empty):
-                batch = self.batches.get(timeout=PROBE_INTERVAL_S if failed else None)
-                break
+                return self.batches.get(timeout=PROBE_INTERVAL_S if failed else None)
+
+    def close_batch(self, batch: Batch) -> None:
+        """Stop adding jobs to a batch, because it is about to run."""
         with self._lock:
             self._queued_count -= len(batch)
             self._open_batches = {
                 key: each for key, each in self._open_batches.items() if each is not batch
             }
-        return batch
 
     def _record_duration(self, statement: str, started_at: float) -> None:
         """Suspend batching of an SQL statement that was slow; allow it after a fast first run."""
         now = time.monotonic()
-        if len(self._batching_allowed_at) >= MAX_KNOWN_STATEMENTS:
-            self._batching_allowed_at.clear()
+        if len(self._statements) >= MAX_KNOWN_STATEMENTS:
+            self._statements.clear()
         if now - started_at > SLOW_BATCH_S:
-            self._batching_allowed_at[statement] = now + BATCHING_SUSPENDED_S
-        else:
-            self._batching_allowed_at.setdefault(statement, now)
+            self._statements[statement] = StatementState(now + BATCHING_SUSPENDED_S)
+        elif statement not in self._statements:
+            self._statements[statement] = StatementState(now)
 
     def run_queries(
         self, readers: list[PolicySqlSession], jobs: Batch, timeout_s: float

@@ -52,16 +52,17 @@ from workers.storage.sql_only import SqlOnlyRegistrar
 from workers.storage.subscriber_preload import SubscriberPreloader
 from workers.storage.table_check import RequiredTableCheck
 from workers.system.kernel_addresses import Address, NetlinkAddressWatcher
+from workers.system.priority import use_batch_scheduling
 
 MAX_CHANGES_PER_TICK: Final = 5_000  # changes per transaction
 MAX_QUERIES_PER_TICK: Final = 50  # queries served between two transactions
 MAX_IDLE_SLEEP_S: Final = 0.2  # the ring holds only a few seconds of changes
 RETRY_S: Final = 0.25
 RESULT_REDELIVERY_S: Final = 0.005
+MIN_TASK_INTERVAL_S: Final = 0.02  # while only the SQL of policies wakes the process
 STATUS_INTERVAL_S: Final = 1.0
 SHUTDOWN_GRACE_S: Final = 2.0  # how long to keep writing the changes of stopping workers
-
-
+POLICY_SQL_KINDS: Final = frozenset({QueryKind.QUERY, QueryKind.TYPED_QUERY, QueryKind.CHANGE})
 ADDRESS_POLL_S: Final = 0.1
 
 
@@ -157,9 +158,6 @@ class StorageProcess:
             QueryKind.SYNC_DIALOGS: self._sync_dialogs,
             QueryKind.RESTORE_DIALOGS: self._restore_dialogs,
             QueryKind.SET_DATABASE: self.handle_db_set,
-            QueryKind.QUERY: self.policy_sql.submit,
-            QueryKind.TYPED_QUERY: self.policy_sql.submit,
-            QueryKind.CHANGE: self.policy_sql.submit,
             QueryKind.GATEWAYS: self.gateways.request_load,
             QueryKind.ROWS: self.provisioning.on_peer_message,
             **dict.fromkeys(BUILTIN_QUERIES, self.query_handler.handle_query),
@@ -174,6 +172,7 @@ class StorageProcess:
         )
         self.next_db_selection_at = 0.0
         self.next_status_at = 0.0
+        self.skip_tasks_until = 0.0
         self.flush_count = 0
         self.last_flush_succeeded = True
         self.publish_status()
@@ -245,10 +244,17 @@ class StorageProcess:
         Return True if more work is waiting, so that the loop should not sleep.
         """
         self.query_handler.deliveries.retry_pending(now)
-        self.policy_sql.deliver_results()
         self.provisioning.deliver_thread_output()
-        asked = self.query_ring.pop_batch(MAX_QUERIES_PER_TICK)
-        self.dispatch_queries([data for _, _, _, data in asked])
+        messages = self.query_ring.pop_batch(MAX_QUERIES_PER_TICK)
+        is_only_policy_sql = self.dispatch_queries([data for _, _, _, data in messages])
+        has_work = False
+        if not is_only_policy_sql or self.wakes_on_change or now >= self.skip_tasks_until:
+            has_work = self._run_background_tasks(now)
+            self.skip_tasks_until = 0.0 if has_work else now + MIN_TASK_INTERVAL_S
+        return has_work or len(messages) == MAX_QUERIES_PER_TICK
+
+    def _run_background_tasks(self, now: float) -> bool:
+        """Write table changes and run the periodic tasks; return True if more work is waiting."""
         took = 0
         if self.write_intervals:
             took = self.read_change_ring(now)
@@ -280,7 +286,7 @@ class StorageProcess:
             self.publish_status()
         more = self.subscriber_preloader.tick(int(time.time())) or self.stores.continue_rescan()
         more = self.cdr_writer.tick(now) or more
-        return more or len(asked) == MAX_QUERIES_PER_TICK or took == MAX_CHANGES_PER_TICK
+        return more or took == MAX_CHANGES_PER_TICK
 
     def read_change_ring(self, now: float) -> int:
         """Read the new entries of the shared log of table changes and queue them for the databases.
@@ -343,26 +349,31 @@ class StorageProcess:
 
     # -- Queries and commands --------------------------------------------------------------------
 
-    def dispatch_queries(self, messages: list[bytes]) -> None:
+    def dispatch_queries(self, messages: list[bytes]) -> bool:
         """Decode the queries that other processes have sent and pass each to its handler.
 
         Subscriber lookups are collected and served together. All other queries are handled in
-        order.
+        order. Return True if there were queries, and all of them were the SQL of policies.
         """
         users: list[StorageQuery] = []
+        policy_sql_count = 0
+        self.counters.add(ids.STORAGE_QUERIES, len(messages))
         for data in messages:
-            self.counters.add(ids.STORAGE_QUERIES)
             try:
                 query = decode_storage_query(data)
-                handler = self.handlers.get(query.kind)
             except ValueError:
                 continue
-            if query.kind == QueryKind.SUBSCRIBER and len(query.fields) == USER_FIELDS:
+            if query.kind in POLICY_SQL_KINDS:
+                policy_sql_count += 1
+                self.policy_sql.submit(query)
+            elif query.kind == QueryKind.SUBSCRIBER and len(query.fields) == USER_FIELDS:
                 users.append(query)
-            elif handler is not None:
-                handler(query)
-        self.query_handler.handle_subscriber_batch(users)
-        self.subscriber_preloader.count_lookups(len(users), time.monotonic())
+            elif query.kind in self.handlers:
+                self.handlers[query.kind](query)
+        if users:
+            self.query_handler.handle_subscriber_batch(users)
+            self.subscriber_preloader.count_lookups(len(users), time.monotonic())
+        return 0 < policy_sql_count == len(messages)
 
     def _flush_now(self, _query: StorageQuery) -> None:
         """Handle the `ul_flush` command: write all pending changes to the databases now.
@@ -466,4 +477,5 @@ def mirror_write_intervals(config: Config) -> dict[int, float]:
 def serve(child: ChildProcessContext) -> int:
     """Run the storage process until it is told to stop, and return the exit status."""
     install_statement_counters(child.tables.slots.counters(child.slot))
+    use_batch_scheduling()
     return StorageProcess(child).serve()

@@ -1,10 +1,13 @@
-"""SQL column values with a one-letter type prefix, as in the result of a `TYPED_QUERY`."""
+"""Encoding of the rows of a policy's query; a `TYPED_QUERY` gives each value a type prefix."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from decimal import Decimal
 from typing import Final
+
+from proxy.limits.bounds import MAX_SQL_ROWS, SQL_RESULT_BYTES
+from proxy.storage.queries import Fields, column_to_field, encoded_fields_size
 
 _PREFIX_BY_TYPE: Final[dict[type, bytes]] = {bool: b"t", int: b"i", float: b"f", Decimal: b"d"}
 _DECODER_BY_PREFIX: Final[dict[bytes, Callable[[str], object]]] = {
@@ -34,3 +37,18 @@ def typed_field_to_column(field: bytes | None) -> object:
         return None
     prefix, data = field[:1], field[1:]
     return data if prefix == b"b" else _DECODER_BY_PREFIX[prefix](data.decode())
+
+
+def encode_result_rows(
+    names: Sequence[str], rows: Iterable[Sequence[object]], is_typed: bool
+) -> list[Fields] | None:
+    """Return the encoded column names and rows of a result; None as soon as it is too large."""
+    encoded: list[Fields] = [[column_to_field(name) for name in names]]
+    size = encoded_fields_size(encoded[0])
+    for row in rows:
+        fields = [column_to_typed_field(v) if is_typed else column_to_field(v) for v in row]
+        encoded.append(fields)
+        size += encoded_fields_size(fields)
+        if len(encoded) > MAX_SQL_ROWS + 1 or size > SQL_RESULT_BYTES:
+            return None
+    return encoded

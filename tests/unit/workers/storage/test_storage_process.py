@@ -542,16 +542,14 @@ def test_policy_query_result_is_limited(storage, most, size, seconds, status):
         each.database.close()
 
 
-def test_expired_policy_change_is_not_executed(storage, monkeypatch):
-    monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 1)  # run the jobs in sequence
+def test_expired_policy_change_is_not_executed(storage, query):
     storage.play()
     storage.register("a"), storage.play(1)
-    bell = storage.process.policy_sql.wake_fd = os.eventfd(0)
-    storage.ask(QueryKind.CHANGE, *encode_sql_write("DELETE FROM location", {}, 1e-6))
-    storage.ask(QueryKind.QUERY, *encode_sql_query("SELECT 1", {}, 3.0))
-    assert os.eventfd_read(bell) == len(storage.process.policy_sql.threads) == 1
+    change = encode_sql_write("DELETE FROM location", {}, 1e-6)
+    storage.process.policy_sql.submit(StorageQuery(QueryKind.CHANGE, 1, 16, change))
+    assert query(QueryKind.QUERY, encode_sql_query("SELECT 1", {}, 3.0)).query_id == 17
+    assert len(storage.process.policy_sql.threads) == 1
     assert storage.play()[0] == {"a"}
-    os.close(bell)
 
 
 def test_query_thread_connects_with_database_password(storage, monkeypatch):
@@ -662,15 +660,37 @@ def test_result_rejected_by_full_inbox_is_sent_in_next_iteration(storage):
     assert storage.child.tables.inbox(0).pop_batch(9)[0][-1][1:] == b"late"
 
 
-def test_threads_wake_loop_which_delivers_all_results(storage):
+def test_thread_wakes_loop_to_retry_a_result_that_did_not_fit_into_the_inbox(storage):
     storage.child.reader_eventfds[READER_STORAGE] = bell = os.eventfd(0)
-    storage.end(), storage.begin(), os.close(bell)
-    queries, rows = storage.process.policy_sql, [[b"%d" % number] for number in range(201)]
-    assert queries.wake_fd == storage.process.provisioning._wake_fd == bell
-    for some in (rows, rows[:1]):
-        job = PolicySqlJob(StorageQuery(QueryKind.QUERY, 0, 0, []), "", {}, 0.0)
-        queries.done.put(([job], [(QueryStatus.ANSWERED, some)]))
-    assert storage.ask(QueryKind.FLUSH) == rows + rows[:1]
+    storage.end(), storage.begin()
+    assert storage.process.provisioning._wake_fd == bell
+    inbox = storage.child.tables.inbox(0)
+    for size in (60_000, 1_000, 1):
+        while inbox.push(0, b"", 0, bytes(size)):
+            pass
+    select_one = encode_sql_query("SELECT 1 AS one", {}, 3.0)
+    select_one[0] = b"600000"  # milliseconds
+    storage.process.policy_sql.submit(StorageQuery(QueryKind.QUERY, 0, 0, select_one))
+    assert os.eventfd_read(bell) == 1
+    inbox.clear()
+    assert storage.ask(QueryKind.FLUSH) == [[b"one"], [b"1"]]
+    os.close(bell)
+
+
+@pytest.mark.parametrize(
+    ("settings", "runs"), [({"mode": "single-instance-sql-write-back"}, 2), ({}, 3)]
+)
+def test_policy_sql_alone_does_not_run_background_tasks_each_time(storage, monkeypatch, runs):
+    monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 0)
+    times = []
+    monkeypatch.setattr(storage.process, "_run_background_tasks", times.append)
+    select_one = StorageQuery(QueryKind.QUERY, 0, 0, encode_sql_query("SELECT 1", {}, 3.0))
+    for share in (0, 0.5, 1.6):
+        storage.child.tables.storage_queries.push(0, b"", 0, encode_storage_query(select_one))
+        storage.process.tick(storage.now + 1 + share * process.MIN_TASK_INTERVAL_S)
+    assert len(times) == runs
+    storage.process.tick(times[-1])  # woken for another reason
+    assert len(times) == runs + 1
 
 
 def test_row_replication_messages_pass_to_and_from_clusterer(storage):
@@ -776,21 +796,21 @@ def test_dialogs_are_written_according_to_db_mode_and_at_shutdown(storage, found
 
 
 @pytest.fixture
-def query(
-    storage: Storage, monkeypatch
-) -> Iterator[Callable[[QueryKind, Fields], QueryResultPart]]:
-    """Yield a function that runs a query on a single thread and returns its result part."""
+def query(storage: Storage, monkeypatch) -> Callable[[QueryKind, Fields], QueryResultPart]:
+    """Return a function that runs a query on a single thread and returns its result part."""
     monkeypatch.setattr(policy_sql_pool, "MAX_QUERY_THREADS", 1)
-    bell = storage.process.policy_sql.wake_fd = os.eventfd(0)
+    inbox = storage.child.tables.inbox(1)
 
     def ask(kind: QueryKind, fields: Fields) -> QueryResultPart:
         if kind != QueryKind.SUBSCRIBER:
             # timeout in milliseconds: longer than a policy may set, and than the query takes
             fields[0] = b"600000"
         storage.process.dispatch_queries([encode_storage_query(StorageQuery(kind, 1, 17, fields))])
-        assert kind == QueryKind.SUBSCRIBER or os.eventfd_read(bell) == 1
+        came: list[bytes] = []
+        while not any(data[0] == InternalMessage.STORAGE_RESULT for data in came):
+            time.sleep(0.001)
+            came += [data for *_, data in inbox.pop_batch(99)]
         storage.turn()
-        came = [data for *_, data in storage.child.tables.inbox(1).pop_batch(99)]
         (part,) = (
             decode_result_part(data[1:])
             for data in came
@@ -798,8 +818,7 @@ def query(
         )
         return part
 
-    yield ask
-    os.close(bell)
+    return ask
 
 
 def test_policy_reads_its_changes_and_queries_cannot_write(storage, query, monkeypatch):
