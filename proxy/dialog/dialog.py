@@ -516,7 +516,7 @@ class Dialog:
             return True
         if self.pending_extensions is not None:
             for name, value in self.pending_extensions.items():
-                changed = mutable_copy_with_extension(draft, len(draft), name, value)
+                changed = mutable_copy_with_extension(draft, len(draft), name, value)  # type: ignore[arg-type]
                 draft = draft if changed is None else changed
         if store.clock_step_ms():
             draft = self._with_clock_step(draft)

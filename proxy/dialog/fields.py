@@ -60,12 +60,11 @@ def copy_with_extensions(payload: bytes, values: dict[bytes, bytes]) -> bytes:
     return payload
 
 
-def mutable_copy_with_extension(
-    p: bytes | bytearray, size: int, name: bytes, value: bytes
-) -> bytearray | None:
+def mutable_copy_with_extension(p: bytes, size: int, name: bytes, value: bytes) -> bytearray | None:
     """Return a mutable copy of the record `p` of `size` bytes with one extension field set.
 
-    An empty value removes the field. Return None if the field already has this value.
+    `p` may also be a bytearray. An empty value removes the field. Return None if the field already
+    has this value.
     """
     start = string_offset(p, EXTENSIONS)
     end = _list_end(p, size, start)
@@ -117,13 +116,7 @@ def list_profile_keys(payload: bytes) -> list[bytes]:
 
 
 def _splice_pair(
-    p: bytes | bytearray,
-    size: int,
-    field: int,
-    at: int,
-    old_end: int,
-    name: bytes,
-    value: bytes | None,
+    p: bytes, size: int, field: int, at: int, old_end: int, name: bytes, value: bytes | None
 ) -> bytearray:
     """Return a copy of a dialog record with one name-value pair replaced, inserted or removed.
 
@@ -153,7 +146,7 @@ def _splice_pair(
     return draft
 
 
-def string_offset(p: bytes | bytearray, field: int) -> int:
+def string_offset(p: bytes, field: int) -> int:
     """Return the offset of the dialog-level string with index `field`."""
     start = HEADER_BYTES + p[AT_LEGS] * LEG_BYTES
     for before in range(field):
@@ -161,7 +154,7 @@ def string_offset(p: bytes | bytearray, field: int) -> int:
     return start
 
 
-def find_pair(p: bytes | bytearray, at: int, end: int, name: bytes) -> int:
+def find_pair(p: bytes, at: int, end: int, name: bytes) -> int:
     """Return the offset of the pair `name` in the name-value list `p[at:end]`, or else `end`."""
     while at < end:
         following = _pair_end(p, at, end)
@@ -171,7 +164,7 @@ def find_pair(p: bytes | bytearray, at: int, end: int, name: bytes) -> int:
     return end
 
 
-def _pair_end(p: bytes | bytearray, at: int, end: int) -> int:
+def _pair_end(p: bytes, at: int, end: int) -> int:
     """Return the offset after the pair at `at`; raise `CorruptRecord` if it is beyond `end`."""
     value_at = at + p[at] + PAIR_OVERHEAD
     following = value_at + get_u16(p, value_at - 2) if value_at <= end else value_at
@@ -180,7 +173,7 @@ def _pair_end(p: bytes | bytearray, at: int, end: int) -> int:
     return following
 
 
-def _list_end(p: bytes | bytearray, size: int, start: int) -> int:
+def _list_end(p: bytes, size: int, start: int) -> int:
     """Return the offset after the extension fields that begin at `start`, in `size` bytes."""
     end = start + get_u16(p, AT_LENGTHS + 2 * EXTENSIONS)
     return end if end <= size else start  # a tombstone of 0.1.0 has the length but no data
