@@ -36,10 +36,8 @@ def check_arguments(
     Return the code that rejects the request if the function is a security check; else None.
     """
     for at in range(len(call.arguments)):
-        pattern, text = (
-            supported_patterns[at] if at < len(supported_patterns) else "",
-            argument_text(scope, call, at),
-        )
+        pattern = supported_patterns[at] if at < len(supported_patterns) else ""
+        text = argument_text(scope, call, at)
         if "..." in supported_patterns[: at + 1] or pattern == ANY_VALUE or not text:
             continue
         if not re.fullmatch(pattern, text, re.I):
@@ -100,10 +98,8 @@ def _flatten_concatenation(scope: TranslationScope, value: Expression) -> str | 
         return None if value.kind == NUMBER else literal_text(scope, value)
     if not isinstance(value, BinaryOperation) or value.operator != "+":
         return None
-    left, right = (
-        _flatten_concatenation(scope, value.left),
-        _flatten_concatenation(scope, value.right),
-    )
+    left = _flatten_concatenation(scope, value.left)
+    right = _flatten_concatenation(scope, value.right)
     return None if left is None or right is None else left + right
 
 
@@ -117,4 +113,4 @@ def message_object_name(scope: TranslationScope) -> str:
 
     It is "reply" in a route that handles responses and "request" in any other.
     """
-    return "reply" if scope.function.context == REPLY_CONTEXT else "request"
+    return "reply" if scope.context == REPLY_CONTEXT else "request"

@@ -27,14 +27,12 @@ from workers.convert.grammar import (
     format_expression,
 )
 from workers.convert.layout import IfNode
-from workers.convert.mappings import SEVERITY_ROUTING
 from workers.convert.scope import TranslationScope
 from workers.convert.shared_tables import write_table_entry
 from workers.convert.storage import modparam_using_variable, write_script_variable
 from workers.convert.variables import (
     SCRIPT_VARIABLE_CLASSES,
     ParsedVariable,
-    is_kamailio,
     parse_variable,
     script_constant_value,
     translate_format_string,
@@ -54,15 +52,13 @@ def translate_assignment(scope: TranslationScope, statement: AssignStatement) ->
         code = scope.translate_return_code(value)
     else:
         code = scope.translate_as_value(value)
-    if is_kamailio(scope) and isinstance(value, Variable) and value.text.endswith("{uri.port})"):
+    if scope.is_kamailio and isinstance(value, Variable) and value.text.endswith("{uri.port})"):
         code = as_int(code)  # a missing port prints as nothing, but is assigned as 0
     setting = modparam_using_variable(scope, named) if named.base in SCRIPT_VARIABLE_CLASSES else ""
     if setting in scope.assigners:
         scope.assigners[setting](scope, named, code)
     elif setting:
-        scope.add_report_note(
-            f"{target}: its effect through {setting} is not converted", SEVERITY_ROUTING
-        )
+        scope.add_report_note(f"{target}: its effect through {setting} is not converted")
     if (is_valid := _valid_operand_test(scope, value)) == TRUE:
         emit_variable_assignment(scope, target, code)
     else:
@@ -76,7 +72,7 @@ def _valid_operand_test(scope: TranslationScope, value: Expression) -> PythonExp
     """
     while isinstance(value, BinaryOperation) and isinstance(value.left, BinaryOperation):
         value = value.left
-    if is_kamailio(scope) or not isinstance(value, BinaryOperation):
+    if scope.is_kamailio or not isinstance(value, BinaryOperation):
         return TRUE
     is_sum = value.operator == "+" and isinstance(script_constant_value(scope, value.right), int)
     if not isinstance(value.left, Variable) or not (is_sum or value.operator in "-*/%&|^"):
@@ -133,13 +129,11 @@ def emit_conditional_assignments(
 def _assign_dialog_variable(
     scope: TranslationScope, variable: ParsedVariable, code: PythonExpression
 ) -> None:
-    if is_kamailio(scope) and code.text.lstrip("-").isdigit():
-        scope.add_report_note(
-            "Kamailio rejects a number for $dlg_var(); here it is stored", SEVERITY_ROUTING
-        )
+    if scope.is_kamailio and code.text.lstrip("-").isdigit():
+        scope.add_report_note("Kamailio rejects a number for $dlg_var(); here it is stored")
     name = as_str(translate_format_string(scope, variable.argument.strip('"')))
     # Kamailio scripts may set it long before dlg_manage(), even for requests that they reject.
-    option = ", creates=False" if is_kamailio(scope) else ""
+    option = ", creates=False" if scope.is_kamailio else ""
     scope.emit_line(f"set_dialog_variable(request, {name.text}, {code.text}{option})")
 
 

@@ -30,7 +30,7 @@ def translate_route_call(
 ) -> PythonExpression:
     """Translate `route(X)`. `result_type` is BOOL or INT if the script uses the route's result."""
     name = re.sub(r"[\"'\s]", "", format_expression(call.arguments[0])) if call.arguments else ""
-    kind = SUBROUTE_TYPES[scope.function.context]
+    kind = SUBROUTE_TYPES[scope.context]
     if not name or (kind, name) not in scope.blocks:
         code = scope.report_unsupported(f"route({name})", "there is no such route")
         if not result_type:
@@ -43,9 +43,7 @@ def translate_route_call(
     key = scope.mark_route_reachable(kind, name)
     scope.record_route_entry(key, scope.path)
     summary = scope.previous_routes.get(key) or RouteSummary()
-    text = (
-        f"{scope.names[kind, name]}(request{', reply' * (scope.function.context == REPLY_CONTEXT)})"
-    )
+    text = f"{scope.names[kind, name]}(request{', reply' * (scope.context == REPLY_CONTEXT)})"
     scope.rc, scope.inexact_rc_function, code = None, "", TRUE
     if result_type:
         kinds = scope.function.return_kinds

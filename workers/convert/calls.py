@@ -23,7 +23,7 @@ from workers.convert.code import (
     TRUE,
     PythonExpression,
 )
-from workers.convert.flow_state import FACT_CHANGES_APPLIED
+from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
 from workers.convert.mappings import FUNCTION_MAP, SEVERITY_SECURITY, NameMapping
 from workers.convert.scope import TranslationScope
@@ -50,7 +50,7 @@ def translate_call(scope: TranslationScope, call: Call) -> PythonExpression:
     row = FUNCTION_MAP.get(call.name)
     if call.name == "msg_apply_changes":
         added_headers = scope.path.facts_with_prefix(messages.ADDED_HEADER_FACT_PREFIX)
-        scope.add_facts(FACT_CHANGES_APPLIED, removed=added_headers)
+        scope.add_facts(Fact.CHANGES_APPLIED, removed=added_headers)
     outer, scope.rc_in_arguments, scope.rc = scope.rc_in_arguments, scope.rc, None
     try:
         if call.name in VALUE_FUNCTIONS:

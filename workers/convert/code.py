@@ -173,10 +173,8 @@ def _merge_into_membership(
 
     Return None unless both compare the same side-effect-free expression with constants.
     """
-    one, other = (
-        _EQUALITY_TEST_PATTERN.fullmatch(left.text),
-        _EQUALITY_TEST_PATTERN.fullmatch(right.text),
-    )
+    one = _EQUALITY_TEST_PATTERN.fullmatch(left.text)
+    other = _EQUALITY_TEST_PATTERN.fullmatch(right.text)
     if not one or not other or one[1] != other[1] or not is_side_effect_free(left):
         return None
     if not left.level == right.level == COMPARISON_PRECEDENCE:

@@ -52,7 +52,7 @@ from workers.convert.matching import build_method_test, translate_pattern, trans
 from workers.convert.scope import TranslationScope
 from workers.convert.switches import CaseTest
 from workers.convert.tokens import ADDRESS, WORD
-from workers.convert.variables import is_kamailio, script_constant_value, translate_variable
+from workers.convert.variables import script_constant_value, translate_variable
 
 _NEGATED_OPERATORS: Final = {"!=": "==", "!~": "=~", "ne": "eq", "ine": "ieq"}
 _OPERATOR_FUNCTIONS: Final = {
@@ -142,18 +142,18 @@ def _compare_operands(
         pattern = translate_pattern(scope, scope.translate_as_value(value.right))
         text = as_str(scope.translate_as_value(value.left))
         return PythonExpression(f"re.search({pattern.text}, {text.text})", BOOL)
-    if isinstance(value, CaseTest) and is_kamailio(scope):  # the label's type decides
+    if isinstance(value, CaseTest) and scope.is_kamailio:  # the label's type decides
         sign = "ieq" if isinstance(constant, int) else "eq"
     if isinstance(value.left, Call) and value.left.name not in VALUE_OPERATORS:
         return _compare_call_result(scope, value, sign)
-    is_numeric = is_kamailio(scope) and sign not in ("==", "=~", "eq")
+    is_numeric = scope.is_kamailio and sign not in ("==", "=~", "eq")
     left = (translate_number if is_numeric else _translate_operand)(scope, value.left)
     if sign == "=~":
         return translate_regex_match(scope, left, value.right)
     is_null = format_expression(value.right).lower() in ("$null", "null")
-    if is_kamailio(scope) and constant == "" and value.operator == "==":  # but `!= ""` is numeric
+    if scope.is_kamailio and constant == "" and value.operator == "==":  # but `!= ""` is numeric
         sign = "eq"
-    is_numeric |= is_kamailio(scope) and (sign, left.kind) == ("==", INT)
+    is_numeric |= scope.is_kamailio and (sign, left.kind) == ("==", INT)
     right = (translate_number if is_numeric and not is_null else _translate_operand)(
         scope, value.right
     )
@@ -161,7 +161,7 @@ def _compare_operands(
         return unsupported
     if is_null and sign in ("==", "eq", "ieq"):
         return build_null_test(left)
-    if not is_kamailio(scope) or _keyword_name(scope, value.left):
+    if not scope.is_kamailio or _keyword_name(scope, value.left):
         sign = sign if sign in _OPERATOR_FUNCTIONS else "=="
         if isinstance(constant, int) and left.kind in (STR, OPTIONAL):
             note_mixed_types(scope, value)  # the test is then false, also for `!=`
@@ -183,7 +183,7 @@ def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpr
 
 def translate_number(scope: TranslationScope, value: Expression) -> PythonExpression:
     """Translate an expression where Kamailio needs an integer, so that `+` adds even strings."""
-    if not is_kamailio(scope):
+    if not scope.is_kamailio:
         code = scope.translate_as_value(value)
         if code.kind in (STR, OPTIONAL):
             note_mixed_types(scope, value)

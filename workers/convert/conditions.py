@@ -21,12 +21,7 @@ from workers.convert.code import (
     simplify_return_code,
 )
 from workers.convert.expressions import SEPARATE_CONDITION_HINT
-from workers.convert.flow_state import (
-    FACT_AUTH_REJECTED,
-    FACT_RELAY_AWAITED,
-    FACT_UNHANDLED,
-    UNREACHABLE,
-)
+from workers.convert.flow_state import UNREACHABLE, Fact
 from workers.convert.grammar import (
     BinaryOperation,
     Call,
@@ -53,7 +48,7 @@ from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, split_wor
 from workers.convert.matching import build_method_test
 from workers.convert.report import NOTHING_TO_DO
 from workers.convert.scope import REQUEST_CONTEXT, TranslationScope
-from workers.convert.variables import ParsedVariable, is_kamailio
+from workers.convert.variables import ParsedVariable
 
 SUCCESS_RETURN_CODE: Final = PythonExpression("1", INT)
 FAILURE_RETURN_CODE: Final = PythonExpression("-1", INT)
@@ -80,7 +75,7 @@ def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> Pytho
     text = format_expression(getattr(statement, "test", None) or statement.value)  # type: ignore[union-attr]
     uses = RETURN_CODE_READ_PATTERN.split(text)[1:]
     if rc == AUTH_FAILURE_CODE and not scope.is_logging:
-        known = "258" if is_kamailio(scope) else "24"
+        known = "258" if scope.is_kamailio else "24"
         is_known = all(re.match(f" (?:[<>]=? 0|[=!]= -[{known}]\\b)", each) for each in uses)
         why = "an unknown user gives -2, and a stale nonce the code for missing credentials"
         scope.add_report_note(why, SEVERITY_MINOR if is_known else SEVERITY_ROUTING)
@@ -95,9 +90,7 @@ def read_return_code(scope: TranslationScope, variable: ParsedVariable) -> Pytho
 
 def report_inexact_return_code(scope: TranslationScope) -> None:
     """Report that the script tells error codes apart, which sipherd cannot do."""
-    scope.add_report_note(
-        f"{scope.inexact_rc_function}() returns 1 or -1 here, and no other codes", SEVERITY_ROUTING
-    )
+    scope.add_report_note(f"{scope.inexact_rc_function}() returns 1 or -1 here, and no other codes")
 
 
 def translate_if(scope: TranslationScope, statement: IfStatement) -> None:
@@ -183,10 +176,10 @@ def _split_condition(statement: IfStatement) -> IfStatement | None:
 
 def _report_ack_and_cancel(scope: TranslationScope, statement: IfStatement) -> None:
     """Report what a script does specially for ACK or CANCEL, which never reach a policy."""
-    if scope.function.context == REQUEST_CONTEXT and names_ack_or_cancel(statement.test):
+    if scope.context == REQUEST_CONTEXT and names_ack_or_cancel(statement.test):
         scope.skip("sipherd handles ACK and CANCEL before the policy runs")
         if action := next(find_unconverted_actions(statement.then, scope.blocks, True), ""):
-            scope.add_report_note(f"{action} does not run for ACK or CANCEL", SEVERITY_ROUTING)
+            scope.add_report_note(f"{action} does not run for ACK or CANCEL")
 
 
 def _reads_return_code(test: Expression) -> bool:
@@ -200,10 +193,10 @@ def _report_lost_branch(scope: TranslationScope, statement: IfStatement, result:
     """
     lost = statement.else_body if result else statement.then
     if not scope.path and not (lost and isinstance(lost[-1], JumpStatement)):
-        lost = [*lost, *scope.following_statements]
+        lost = [*lost, *scope.following_statements()]
     if action := next(find_unconverted_actions(lost, scope.blocks), ""):
         why = f"this condition is always {str(result).lower()} in sipherd"
-        scope.add_report_note(f"{action} never runs: {why}", SEVERITY_ROUTING)
+        scope.add_report_note(f"{action} never runs: {why}")
 
 
 def _translate_branches(
@@ -217,10 +210,8 @@ def _translate_branches(
     for test_result, body in ((True, statement.then), (False, statement.else_body)):
         condition = code if test_result else negate_expression(code)
         scope.path = scope.narrow_flow_state(start, statement.test, test_result)
-        scope.rc, scope.inexact_rc_function = (
-            _return_code_in_branch(statement.test, test_result, rc, condition),
-            inexact_rc,
-        )
+        scope.rc = _return_code_in_branch(statement.test, test_result, rc, condition)
+        scope.inexact_rc_function = inexact_rc
         scope.function.assigned_variables = set(assigned)
         if condition == FALSE or not scope.path:
             if body:
@@ -230,12 +221,12 @@ def _translate_branches(
             made.append([])
             continue
         if scope.rc in FAILURE_CODES and "relay" in conversion_modes(statement.test):
-            scope.add_facts(removed=[FACT_RELAY_AWAITED])  # nothing was relayed
+            scope.add_facts(removed=[Fact.RELAY_AWAITED])  # nothing was relayed
         is_rejected = condition.text == negate_expression(AUTHENTICATED).text
         if is_rejected:
-            scope.add_facts(FACT_AUTH_REJECTED, removed=[FACT_UNHANDLED])
+            scope.add_facts(Fact.AUTH_REJECTED, removed=[Fact.UNHANDLED])
         made.append(simplify_nodes(scope.translate_block(body)))
-        if is_rejected and scope.path and not scope.path.kinds_with_fact(FACT_AUTH_REJECTED):
+        if is_rejected and scope.path and not scope.may_hold(Fact.AUTH_REJECTED):
             made[-1].append(JumpNode("exit"))  # the script has omitted it after its challenge
         elif scope.path:
             ends = ends.merged_with(scope.path)

@@ -34,26 +34,16 @@ from workers.convert.code import (
     negate_expression,
     quote_python_string,
 )
-from workers.convert.flow_state import (
-    FACT_ACK_FOLLOWS,
-    FACT_DYNAMIC_ROUTING,
-    FACT_GATEWAY_IN_URI,
-    FACT_GATEWAY_SELECTED,
-    FACT_MULTIPLE_BRANCHES,
-    FACT_NEXT_HOP_SET,
-    FACT_SEND_SOCKET_SET,
-    FACT_TARGET_CHANGED,
-)
+from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
 from workers.convert.layout import IfNode
-from workers.convert.mappings import SEVERITY_ROUTING
-from workers.convert.scope import IS_KAMAILIO_KEY, REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
+from workers.convert.scope import REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
 from workers.convert.transformations import build_substitution
 from workers.convert.value_runtime import number_of
 from workers.convert.variable_reads import APPLY_CHANGES_CALLS_KEY
 from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
 
-GATEWAY_FACTS: Final = (FACT_GATEWAY_SELECTED, FACT_GATEWAY_IN_URI, FACT_DYNAMIC_ROUTING)
+GATEWAY_FACTS: Final = (Fact.GATEWAY_SELECTED, Fact.GATEWAY_IN_URI, Fact.DYNAMIC_ROUTING)
 _DESTINATION_IS_GATEWAY: Final = PythonExpression(
     'isinstance(request.values.get("destination"), sipherd.Gateway)', BOOL
 )
@@ -68,10 +58,10 @@ _RURI_USER_CODE: Final = "request.uri.user"
 
 def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$ru` and its parts, which are null in a reply route."""
-    if scope.function.context == REPLY_CONTEXT:
+    if scope.context == REPLY_CONTEXT:
         return NONE_LITERAL
     _note_dynamic_routing(scope)
-    is_kamailio = IS_KAMAILIO_KEY in scope.constants
+    is_kamailio = scope.is_kamailio
     port = PythonExpression("request.uri.port or 5060", INT, OR_PRECEDENCE)
     transport = f'request.uri.params.get("transport", "{"UDP" if is_kamailio else "udp"}")'
     return {
@@ -83,30 +73,30 @@ def _read_uri(scope: TranslationScope, variable: ParsedVariable) -> PythonExpres
 
 
 def _note_dynamic_routing(scope: TranslationScope) -> None:
-    if scope.path.kinds_with_fact(FACT_DYNAMIC_ROUTING):
+    if scope.may_hold(Fact.DYNAMIC_ROUTING):
         text = (
             "relay_to() puts the gateway's host, strip and prefix into the Request-URI only later"
         )
-        scope.add_report_note(text, SEVERITY_ROUTING)
+        scope.add_report_note(text)
 
 
 def report_ack_destination(scope: TranslationScope) -> None:
     """Report a change of the destination that the original also applies to the ACK for a 2xx."""
-    if scope.function.context == REQUEST_CONTEXT and scope.path.kinds_with_fact(FACT_ACK_FOLLOWS):
-        scope.add_report_note(NOTE_ACK_DESTINATION, SEVERITY_ROUTING)
+    if scope.context == REQUEST_CONTEXT and scope.may_hold(Fact.ACK_FOLLOWS):
+        scope.add_report_note(NOTE_ACK_DESTINATION)
 
 
 def _emit_uri_change(scope: TranslationScope, text: str, new_host: bool) -> PythonExpression:
     """Emit a change of the Request-URI; `new_host` is True if it changes the host or the port."""
-    if scope.function.context == REPLY_CONTEXT:
+    if scope.context == REPLY_CONTEXT:
         return scope.skip("a response has no Request-URI")
     scope.emit_line(text)
-    scope.add_facts(FACT_TARGET_CHANGED)
+    scope.add_facts(Fact.TARGET_CHANGED)
     if not new_host:
         _note_dynamic_routing(scope)
         return TRUE
     report_ack_destination(scope)
-    if scope.path.kinds_with_fact(FACT_GATEWAY_IN_URI):  # the new URI replaces that gateway
+    if scope.may_hold(Fact.GATEWAY_IN_URI):  # the new URI replaces that gateway
         scope.emit_guarded(_DESTINATION_IS_GATEWAY, _CLEAR_DESTINATION_CODE)
         scope.add_facts(removed=GATEWAY_FACTS[1:])
     return TRUE
@@ -174,7 +164,7 @@ def _convert_set_uri(scope: TranslationScope, call: Call) -> PythonExpression:
     is_revert = call.name == "revert_uri"
     if is_revert and scope.is_variable_assigned(APPLY_CHANGES_CALLS_KEY):
         why = "revert_uri() restores the received URI, even after msg_apply_changes()"
-        scope.add_report_note(why, SEVERITY_ROUTING)
+        scope.add_report_note(why)
     uri = "request.original_uri" if is_revert else text_argument(scope, call).text
     return _emit_uri_change(scope, f"request.uri = {uri}", True)
 
@@ -198,8 +188,8 @@ def _convert_alias_lookup(scope: TranslationScope, call: Call) -> PythonExpressi
         text = (
             f"alias_lookup() reads the table dbaliases, not {table}: create a view with that name"
         )
-        scope.add_report_note(text, SEVERITY_ROUTING)
-    scope.add_facts(FACT_TARGET_CHANGED)
+        scope.add_report_note(text)
+    scope.add_facts(Fact.TARGET_CHANGED)
     return PythonExpression("await request.alias_lookup()", BOOL)
 
 
@@ -240,12 +230,12 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate Kamailio's `lookup(table, uri)` and OpenSIPS' `lookup(table, flags, uri)`."""
     if _is_other_table(scope, call):
         return FALSE
-    at = 1 if IS_KAMAILIO_KEY in scope.constants else 2
+    at = 1 if scope.is_kamailio else 2
     given = f", {text_argument(scope, call, at).text}" if argument_text(scope, call, at) else ""
     scope.rc = PythonExpression("-1", INT) if given else LOOKUP_FAILURE_CODE
     if scope.modparam("registrar.append_branches") == "0":
         given += ", limit=1"
-    scope.add_facts(FACT_NEXT_HOP_SET, FACT_TARGET_CHANGED, FACT_MULTIPLE_BRANCHES)
+    scope.add_facts(Fact.NEXT_HOP_SET, Fact.TARGET_CHANGED, Fact.MULTIPLE_BRANCHES)
     return PythonExpression(f"lookup(request{given})", BOOL)
 
 
@@ -258,7 +248,7 @@ def _is_other_table(scope: TranslationScope, call: Call) -> bool:
     if table in ("", "location") or re.search(rf"save\(\s*.?{re.escape(table)}", scope.script_text):
         return False
     text = f"{format_expression(call)}: nothing is saved there; sipherd has one location table"
-    scope.add_report_note(text, SEVERITY_ROUTING)
+    scope.add_report_note(text)
     return True
 
 
@@ -268,7 +258,7 @@ def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression
         return FALSE
     if argument_text(scope, call, 1):
         uri = text_argument(scope, call, 1).text
-    elif IS_KAMAILIO_KEY in scope.constants:
+    elif scope.is_kamailio:
         text = "bool(find_contacts(request, request.uri)) or request.is_method_unsupported"
         return PythonExpression(text, BOOL, OR_PRECEDENCE)
     else:
@@ -284,7 +274,7 @@ def _convert_append_branch(scope: TranslationScope, call: Call) -> PythonExpress
         )
     else:
         scope.emit_line(f"append_branch(request{uri})")
-    scope.add_facts(FACT_NEXT_HOP_SET, FACT_MULTIPLE_BRANCHES)
+    scope.add_facts(Fact.NEXT_HOP_SET, Fact.MULTIPLE_BRANCHES)
     return TRUE
 
 
@@ -296,9 +286,9 @@ def emit_next_hop(
 ) -> None:
     """Emit `$du = code`, which also replaces a contact or gateway; null clears it."""
     is_null = code.kind == NONE or constant_value(code) == ""
-    if is_null and not scope.path.kinds_with_fact(FACT_NEXT_HOP_SET):
+    if is_null and not scope.may_hold(Fact.NEXT_HOP_SET):
         scope.skip("no next hop is set here")
-    elif is_null and scope.path.kinds_with_fact(FACT_GATEWAY_IN_URI):
+    elif is_null and scope.may_hold(Fact.GATEWAY_IN_URI):
         scope.emit_guarded(
             negate_expression(_DESTINATION_IS_GATEWAY), _CLEAR_DESTINATION_CODE
         )  # that gateway is not in $du
@@ -306,28 +296,22 @@ def emit_next_hop(
         value = "None" if is_null else code.text if code.kind == OPTIONAL else as_str(code).text
         scope.emit_line(template.format(value))
         report_ack_destination(scope)
-        if scope.path.kinds_with_fact(FACT_DYNAMIC_ROUTING):
-            scope.add_report_note(
-                "the next hop replaces the gateway and its Request-URI", SEVERITY_ROUTING
-            )
-        scope.add_facts(FACT_NEXT_HOP_SET, FACT_TARGET_CHANGED, removed=GATEWAY_FACTS)
+        if scope.may_hold(Fact.DYNAMIC_ROUTING):
+            scope.add_report_note("the next hop replaces the gateway and its Request-URI")
+        scope.add_facts(Fact.NEXT_HOP_SET, Fact.TARGET_CHANGED, removed=GATEWAY_FACTS)
 
 
 def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$du` and its parts."""
-    if scope.function.context == REPLY_CONTEXT:
+    if scope.context == REPLY_CONTEXT:
         return NONE_LITERAL
-    if scope.path.kinds_with_fact(FACT_GATEWAY_IN_URI):
-        scope.add_report_note(
-            f"${variable.base} is the gateway's here, but was null", SEVERITY_ROUTING
-        )
+    if scope.may_hold(Fact.GATEWAY_IN_URI):
+        scope.add_report_note(f"${variable.base} is the gateway's here, but was null")
     if variable.base == "du":
         return PythonExpression("destination_uri(request)", OPTIONAL)
     part = {"dd": "host", "dp": "port", "dP": "transport"}[variable.base]
     code = translate_variable(scope, f"$(du{{uri.{part}}})")
-    default = {"dp": "5060", "dP": "UDP" if IS_KAMAILIO_KEY in scope.constants else "udp"}.get(
-        variable.base
-    )
+    default = {"dp": "5060", "dP": "UDP" if scope.is_kamailio else "udp"}.get(variable.base)
     text = f'destination_uri(request) and ({as_str(code).as_operand(OR_PRECEDENCE)} or "{default}")'
     return PythonExpression(f"({text})", OPTIONAL) if default else code
 
@@ -340,24 +324,22 @@ def _convert_set_next_hop(scope: TranslationScope, call: Call) -> PythonExpressi
 
 def emit_relay_option(scope: TranslationScope, name: str, value: str) -> None:
     """Emit the code that sets an argument of the later relays, such as `timeout`."""
-    if scope.function.context == REPLY_CONTEXT:
-        scope.add_report_note(
-            f"{name} cannot be changed once the request is relayed", SEVERITY_ROUTING
-        )
+    if scope.context == REPLY_CONTEXT:
+        scope.add_report_note(f"{name} cannot be changed once the request is relayed")
         return
     scope.emit_line(f'set_relay_option(request, "{name}", {value})')
-    scope.add_facts(FACT_NEXT_HOP_SET)
+    scope.add_facts(Fact.NEXT_HOP_SET)
 
 
 def _emit_socket(scope: TranslationScope, socket: PythonExpression) -> None:
     """Emit `$fs = socket`, where the socket is "udp:192.0.2.1:5060"."""
-    if scope.function.context == REPLY_CONTEXT:
+    if scope.context == REPLY_CONTEXT:
         scope.skip("a response leaves by the socket on which its request arrived")
         return
     if re.search(r"(?:^|:)[^\W\d][\w.-]*(?::\d+)?$", constant_value(socket) or ""):
-        scope.add_report_note(f"{socket.text}: name the socket by its IP address", SEVERITY_ROUTING)
+        scope.add_report_note(f"{socket.text}: name the socket by its IP address")
     scope.emit_line(f"set_send_socket(request, {as_str(socket).text})")
-    scope.add_facts(FACT_NEXT_HOP_SET, FACT_SEND_SOCKET_SET)
+    scope.add_facts(Fact.NEXT_HOP_SET, Fact.SEND_SOCKET_SET)
 
 
 def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpression:

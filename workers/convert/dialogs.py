@@ -31,20 +31,16 @@ from workers.convert.code import (
     negate_expression,
     quote_python_string,
 )
-from workers.convert.flow_state import (
-    FACT_MULTIPLE_BRANCHES,
-    FACT_NEXT_HOP_SET,
-    FACT_ROUTE_UNCHECKED,
-)
+from workers.convert.flow_state import Fact
 from workers.convert.grammar import BinaryOperation, Call, Literal, Variable, format_expression
 from workers.convert.layout import IfNode, LineNode, Nodes
-from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, SEVERITY_ROUTING
+from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_RECORDS
 from workers.convert.matching import build_method_test
 from workers.convert.messages import build_initial_request_test
 from workers.convert.report import VERDICT_CONVERTED
 from workers.convert.scope import (
     BRANCH_CONTEXT,
-    CDR_FIELD_PREFIX,
+    CDR_FIELDS,
     CHECKS_PRELOADED_ROUTE,
     DEFAULT_REPLY_ROUTE,
     DIALOG_FLAG,
@@ -67,16 +63,16 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
     It is true for an in-dialog request with this server's own Route, and for an initial request
     with a further Route.
     """
-    if scope.path.kinds_with_fact(FACT_NEXT_HOP_SET):  # a further Route entry replaces the next hop
+    if scope.may_hold(Fact.NEXT_HOP_SET):  # a further Route entry replaces the next hop
         scope.emit_guarded(
             PythonExpression("request.has_route", BOOL), 'request.values["destination"] = None'
         )
     if scope.path.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL)
-    if scope.function.context == REQUEST_CONTEXT:
+    if scope.context == REQUEST_CONTEXT:
         scope.constants[CHECKS_PRELOADED_ROUTE] = ""
         scope.write_variable("follows_route", TRUE)
-        scope.add_facts(removed=[FACT_ROUTE_UNCHECKED])
+        scope.add_facts(removed=[Fact.ROUTE_UNCHECKED])
     if scope.path.in_dialog is None:
         return PythonExpression(
             "request.came_by_our_route or request.has_route", BOOL, OR_PRECEDENCE
@@ -88,7 +84,7 @@ def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `record_route()`; with Kamailio's topoh or topos, it hides the topology."""
     if call.name != "record_route":
         text = f'{format_expression(call)}: set the advertised address with [listen] udp = ["a=b"]'
-        scope.add_report_note(text, SEVERITY_ROUTING)
+        scope.add_report_note(text)
     if not re.search(r"loadmodule[^\n]*\btopo[hs]\b", scope.script_text):
         scope.emit_line("request.record_route()")
     else:
@@ -109,15 +105,10 @@ def _convert_hide_topology(scope: TranslationScope, call: Call) -> PythonExpress
 def _convert_add_path(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `add_path()`, and `mid_registrar_save()` if it forwards every REGISTER."""
     if call.name == "mid_registrar_save":
-        if scope.function.context == REPLY_CONTEXT or scope.modparam("mid_registrar.mode") not in (
-            "",
-            "0",
-        ):
+        if scope.context == REPLY_CONTEXT or scope.modparam("mid_registrar.mode") not in ("", "0"):
             return reject_call(scope, call, "this mid-registrar feature is not supported")
         if scope.modparam("mid_registrar.insertion_mode") not in ("1", "path"):
-            scope.add_report_note(
-                "the upstream registrar must support Path (RFC 3327)", SEVERITY_ROUTING
-            )
+            scope.add_report_note("the upstream registrar must support Path (RFC 3327)")
     scope.skip("only a REGISTER needs a Path")
     scope.emit_guarded(build_method_test(scope, {"REGISTER"}), "request.add_path()")
     return TRUE
@@ -170,8 +161,8 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.get_variable_usage(f"registered {name}").value_types.add(BOOL)
     if (
         kind == "bflag"
-        and scope.function.context == BRANCH_CONTEXT
-        and scope.path.kinds_with_fact(FACT_MULTIPLE_BRANCHES)
+        and scope.context == BRANCH_CONTEXT
+        and scope.may_hold(Fact.MULTIPLE_BRANCHES)
     ):
         scope.get_variable_usage(f"per branch {name}").value_types.add(BOOL)
     scope.write_variable(name, TRUE if call.name.startswith("set") else FALSE)
@@ -179,19 +170,13 @@ def _convert_flag(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _read_flag(scope: TranslationScope, call: Call, name: str, is_nat: bool) -> PythonExpression:
-    flag, has_contact = scope.read_variable(name), scope.path.kinds_with_fact(FACT_NEXT_HOP_SET)
+    flag, has_contact = scope.read_variable(name), scope.may_hold(Fact.NEXT_HOP_SET)
     if has_contact and scope.is_variable_assigned(f"registered {name}"):
-        scope.add_report_note(
-            f"{format_expression(call)}: a binding stores no such flag", SEVERITY_ROUTING
-        )
+        scope.add_report_note(f"{format_expression(call)}: a binding stores no such flag")
     if scope.is_variable_assigned(f"per branch {name}"):
-        scope.add_report_note(
-            f"{format_expression(call)}: parallel branches share the flag", SEVERITY_ROUTING
-        )
+        scope.add_report_note(f"{format_expression(call)}: parallel branches share the flag")
     if scope.function.name == DEFAULT_REPLY_ROUTE and name not in scope.function.assigned_variables:
-        scope.add_report_note(
-            f"{name}: the original hides the request's flags here", SEVERITY_ROUTING
-        )
+        scope.add_report_note(f"{name}: the original hides the request's flags here")
     if is_nat and has_contact:
         return logical_or(flag, PythonExpression("is_nat_contact(request)", BOOL))
     return flag
@@ -243,7 +228,7 @@ def _assign_dialog_context(
     elif variable.argument == "timeout_bye" and constant_number(as_int(code)):
         scope.emit_side_effects(_create_dialog(scope, "B"))
     else:
-        scope.add_report_note(f"$dlg_ctx({variable.argument}) is not converted", SEVERITY_ROUTING)
+        scope.add_report_note(f"$dlg_ctx({variable.argument}) is not converted")
 
 
 def _convert_profile(scope: TranslationScope, call: Call) -> PythonExpression:
@@ -290,17 +275,16 @@ def _assign_cdr_field(
 
 def emit_cdr_fields(scope: TranslationScope) -> None:
     """Emit the code that stores acc's extra fields with a call that is about to be relayed."""
-    if not scope.path.has_initial_invite:
+    if CDR_FIELDS not in scope.constants or not scope.path.has_initial_invite:
         return
     lines: Nodes = []
-    for key, variable in [*scope.constants.items()]:
-        if key.startswith(CDR_FIELD_PREFIX):
-            name, value = key.removeprefix(CDR_FIELD_PREFIX), translate_variable(scope, variable)
-            lines.append(LineNode(f'set_dialog_variable(request, "{name}", {value.text})'))
+    for name, variable in dict(re.findall(r"(\w+)=(\S+)", scope.constants[CDR_FIELDS])).items():
+        value = translate_variable(scope, variable)
+        lines.append(LineNode(f'set_dialog_variable(request, "{name}", {value.text})'))
     is_call = logical_and(build_method_test(scope, {"INVITE"}), build_initial_request_test(scope))
-    if lines and scope.short_circuit_depth:
+    if scope.short_circuit_depth:
         raise StatementNeededError
-    scope.nodes += [IfNode(is_call, lines, [])] if lines and is_call != TRUE else lines
+    scope.nodes += [IfNode(is_call, lines, [])] if is_call != TRUE else lines
 
 
 HANDLERS: Final[dict[str, Handler]] = {

@@ -57,7 +57,7 @@ from workers.convert.scope import StatementNeededError, TranslationScope
 from workers.convert.storage import ZERO
 from workers.convert.tokens import ADDRESS
 from workers.convert.variable_reads import read_variable
-from workers.convert.variables import as_text, is_kamailio, script_constant_value
+from workers.convert.variables import as_text, script_constant_value
 
 SEPARATE_CONDITION_HINT: Final = "move it into a separate condition"
 _BOOLEAN_OPERATORS: Final = frozenset(["!", "defined", "&&", "||", *COMPARISON_OPERATORS])
@@ -89,7 +89,7 @@ def translate_condition(scope: TranslationScope, value: Expression) -> PythonExp
         return _fold_truth(translate_route_call(scope, value, BOOL))
     if _is_condition(value):
         return _fold_truth(translate_value(scope, value))
-    if not is_kamailio(scope):
+    if not scope.is_kamailio:
         return _fold_truth(without_none(translate_value(scope, value)))
     number = translate_number(scope, value)  # so a non-numeric string is false
     return number if is_unsupported(number) else build_integer_comparison(">", number, ZERO)
@@ -106,7 +106,7 @@ def _is_condition(value: Expression) -> bool:
 
 def _translate_operand(scope: TranslationScope, value: Expression) -> PythonExpression:
     """Translate an operand of `!`, `&&` or `||`, where Kamailio takes -1 as true, unlike `if`."""
-    if _is_condition(value) or not is_kamailio(scope):
+    if _is_condition(value) or not scope.is_kamailio:
         return translate_condition(scope, value)
     return negate_expression(build_integer_comparison("==", translate_number(scope, value), ZERO))
 
@@ -123,11 +123,9 @@ def _translate_logical(scope: TranslationScope, value: BinaryOperation) -> Pytho
         return _translate_operand(scope, value.right)
     start = after = scope.path
     scope.path = scope.narrow_flow_state(start, value.left, is_and)
-    asked, nodes, assigned = (
-        scope.path,
-        scope.nodes[:],
-        set(scope.function.assigned_variables),
-    )
+    asked = scope.path
+    nodes = scope.nodes[:]
+    assigned = set(scope.function.assigned_variables)
     scope.short_circuit_depth += 1
     try:
         right = (
@@ -191,7 +189,7 @@ def _translate_sum(scope: TranslationScope, value: BinaryOperation) -> PythonExp
     right = translate_value(scope, as_text(value.right))
     right = as_int(right) if right.kind == BOOL else right
     if left.kind in (STR, OPTIONAL, NONE):
-        if constant_number(right) is not None and not is_kamailio(scope) and left.kind != NONE:
+        if constant_number(right) is not None and not scope.is_kamailio and left.kind != NONE:
             note_mixed_types(scope, value)
         return concatenate([left, right])
     kind = ANY if is_unsupported(left) else STR_OR_INT

@@ -32,14 +32,13 @@ from workers.convert.grammar import (
     Variable,
     format_expression,
 )
-from workers.convert.mappings import SEVERITY_RECORDS, SEVERITY_ROUTING, SEVERITY_SECURITY
+from workers.convert.mappings import SEVERITY_RECORDS, SEVERITY_SECURITY
 from workers.convert.scope import TranslationScope
 from workers.convert.storage import avp_stack, sql_result_key
 from workers.convert.value_runtime import number_of
 from workers.convert.variables import (
     NULL_AS_EMPTY_TRANSFORMATION,
     SCRIPT_VARIABLE_CLASSES,
-    is_kamailio,
     parse_variable,
     resolved_variable_name,
     script_constant_value,
@@ -76,7 +75,7 @@ class UnsafeStatementError(ValueError):
 
 def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate an SQL call; the values in its statement become bound parameters."""
-    is_sqlops = is_kamailio(scope) and call.name != "avp_db_query"  # with a connection name first
+    is_sqlops = scope.is_kamailio and call.name != "avp_db_query"  # with a connection name first
     text, outputs = (argument_text(scope, call, is_sqlops + at) for at in (0, 1))
     text = _assigned_statement(scope, text)
     text = re.sub(r"(?i)^\s*truncate(?:\s+table)?\s+", "DELETE FROM ", text)
@@ -95,8 +94,8 @@ def convert_sql_query(scope: TranslationScope, call: Call) -> PythonExpression:
         (encode_sql_query if is_read else encode_sql_write)(statement, dict.fromkeys(values), 1)
     except ValueError as error:
         return scope.report_unsupported(format_expression(call), str(error), SEVERITY_SECURITY)
-    if is_kamailio(scope) and (table := _UNWRITTEN_TABLE_PATTERN.search(statement)):
-        scope.add_report_note(f"sipherd does not write the table {table[1]}", SEVERITY_ROUTING)
+    if scope.is_kamailio and (table := _UNWRITTEN_TABLE_PATTERN.search(statement)):
+        scope.add_report_note(f"sipherd does not write the table {table[1]}")
     given = "".join(f", {name}={value}" for name, value in values.items())
     method = "sql_query" if is_read else "sql_execute"
     code = (
@@ -158,13 +157,13 @@ def _emit_outputs(scope: TranslationScope, call: Call, outputs: str) -> None:
     if call.name == "sql_xquery":
         stack = avp_stack(scope, parse_variable(f"$xavp({outputs})"), ANY)
         scope.emit_line(f"{stack}[:0] = xavp_rows(answer)")
-    elif call.name == "sql_query" and is_kamailio(scope):
+    elif call.name == "sql_query" and scope.is_kamailio:
         if outputs:
             scope.emit_line(f"request.values[{sql_result_key(outputs)}] = answer")
     elif not targets:  # the AVPs are named by the number of their column
         for number in re.findall(r"\$\(?avp\((?:i:)?([1-9]\d?)\)", scope.script_text):
             targets += [
-                f"$avp({'i:' * is_kamailio(scope)}{each})"
+                f"$avp({'i:' * scope.is_kamailio}{each})"
                 for each in range(len(targets) + 1, int(number) + 1)
             ]
     others = {}
@@ -185,7 +184,7 @@ def emit_push_column(
         scope.emit_side_effects(scope.report_unsupported(avp, "the name is computed at run time"))
         return
     values = f'if_null(each, "<null>") for each in column(answer, {column_index})'
-    if is_kamailio(scope):
+    if scope.is_kamailio:
         test = "is not None" if keeps_empty else 'not in (None, "")'
         values = f"each for each in column(answer, {column_index}) if each {test}"
     scope.emit_line(f"{avp_stack(scope, named, STR_OR_INT)}[:0] = [{values}]")
@@ -285,10 +284,8 @@ def _assigns_sql_escaped_value(script: str) -> bool:
 
 def _unquoted_value(scope: TranslationScope, variable: str) -> str:
     """Return the code for a variable outside quotes: a number, unless `{sql.val}` quotes it."""
-    code, last = (
-        translate_variable(scope, _strip_sql_escaping(variable)),
-        variable.rpartition("{")[2],
-    )
+    code = translate_variable(scope, _strip_sql_escaping(variable))
+    last = variable.rpartition("{")[2]
     if last.startswith("sql.val"):
         default = {"sql.val.str})": '""', "sql.val.int})": "0"}.get(last)
         return f"if_null({code.text}, {default})" if default else code.text
@@ -317,9 +314,7 @@ def convert_subscriber_query(scope: TranslationScope, call: Call) -> PythonExpre
     module = "group" if is_group else "auth_db" if len(call.arguments) > 1 else "uri_db"
     table = (scope.modparam("group.table") or "grp") if is_group else second or "subscriber"
     if not scope.can_await or not re.fullmatch(r"\w+", table) or len(call.arguments) > 2:
-        return scope.report_unsupported(
-            format_expression(call), "use request.sql_query()", SEVERITY_ROUTING
-        )
+        return scope.report_unsupported(format_expression(call), "use request.sql_query()")
     uri = {"from": "$fu", "to": "$tu", "request-uri": "$ru", "": "$ru"}.get(which.lower(), which)
     if which.lower() == "credentials":
         user, domain = (translate_variable(scope, each).text for each in ("$au", "$ar"))
@@ -368,7 +363,7 @@ def convert_http_client_query(scope: TranslationScope, call: Call) -> PythonExpr
     content_type = re.fullmatch(r"(?i)(?:content-type:\s*([^\r\n]+?))?\s*", headers)
     if not content_type or not scope.can_await or (body and call.name == "http_client_get"):
         why = "a policy cannot send custom HTTP headers, nor wait in this route"
-        return scope.report_unsupported(format_expression(call), why, SEVERITY_ROUTING)
+        return scope.report_unsupported(format_expression(call), why)
     timeout = scope.modparam("http_client.connection_timeout") or "4"
     _emit_http_request(scope, call, body, content_type[1], timeout)
     text = 'decode(answer.body if answer.status < 500 else b"")'
@@ -388,13 +383,9 @@ def convert_rest_request(scope: TranslationScope, call: Call) -> PythonExpressio
         given if call.name == "rest_post" else ["", "", *given[:3]]
     )
     if not result:
-        return scope.report_unsupported(
-            format_expression(call), "it has no result variable", SEVERITY_ROUTING
-        )
+        return scope.report_unsupported(format_expression(call), "it has no result variable")
     if not scope.can_await or (call.name == "rest_post" and not body):
-        return scope.report_unsupported(
-            format_expression(call), "use request.http_post()", SEVERITY_ROUTING
-        )
+        return scope.report_unsupported(format_expression(call), "use request.http_post()")
     timeout = scope.modparam("rest_client.curl_timeout") or "20"
     _emit_http_request(scope, call, body, content_type, timeout)
     if status:

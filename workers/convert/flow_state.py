@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from enum import StrEnum
 from itertools import chain
 from typing import Final
 
@@ -28,24 +29,30 @@ METHODS: Final = split_words(
 _METHOD_MASKS: Final = {method: 3 << 2 * at for at, method in enumerate(METHODS)}
 IN_DIALOG_MASK: Final = sum(2 << 2 * at for at in range(len(METHODS)))
 
-# Facts that may hold on a path through the script. An armed route is a fact too, by its key, such
-# as "failure_route[X]".
-FACT_UNHANDLED: Final = "no final response has been sent, and the request has not been relayed"
-FACT_RELAYED: Final = "the request has been relayed"
-FACT_RELAY_AWAITED: Final = "the policy has waited for the result of a relay"
-FACT_AUTH_REJECTED: Final = "authorize() has responded, but the script has not yet done so"
-FACT_REPLY_HEADERS_ADDED: Final = "append_to_reply() has added headers"
-FACT_NEXT_HOP_SET: Final = "there is a next hop, a contact or an option for the relay"
-FACT_TARGET_CHANGED: Final = "the Request-URI or the next hop has changed since the last relay"
-FACT_MULTIPLE_BRANCHES: Final = "there is more than one target"
-FACT_GATEWAY_SELECTED: Final = "a gateway is selected"
-FACT_GATEWAY_IN_URI: Final = "the original has put the selected gateway into the Request-URI"
-FACT_DYNAMIC_ROUTING: Final = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
-FACT_SEND_SOCKET_SET: Final = "the send socket is set"
-FACT_CONTACT_FIXED: Final = "the original has put the source address into the Contact"
-FACT_ROUTE_UNCHECKED: Final = "the script has neither followed nor removed a preloaded Route"
-FACT_CHANGES_APPLIED: Final = "msg_apply_changes() has run"
-FACT_ACK_FOLLOWS: Final = "the original routes the ACK for a 2xx along this path too"
+
+class Fact(StrEnum):
+    """What may hold on a path through the script.
+
+    An armed route is a fact too, by its key, such as "failure_route[X]".
+    """
+
+    UNHANDLED = "no final response has been sent, and the request has not been relayed"
+    RELAYED = "the request has been relayed"
+    RELAY_AWAITED = "the policy has waited for the result of a relay"
+    AUTH_REJECTED = "authorize() has responded, but the script has not yet done so"
+    REPLY_HEADERS_ADDED = "append_to_reply() has added headers"
+    NEXT_HOP_SET = "there is a next hop, a contact or an option for the relay"
+    TARGET_CHANGED = "the Request-URI or the next hop has changed since the last relay"
+    MULTIPLE_BRANCHES = "there is more than one target"
+    GATEWAY_SELECTED = "a gateway is selected"
+    GATEWAY_IN_URI = "the original has put the selected gateway into the Request-URI"
+    DYNAMIC_ROUTING = "the gateway is from dr_rules, so relay_to() changes the Request-URI"
+    SEND_SOCKET_SET = "the send socket is set"
+    CONTACT_FIXED = "the original has put the source address into the Contact"
+    ROUTE_UNCHECKED = "the script has neither followed nor removed a preloaded Route"
+    CHANGES_APPLIED = "msg_apply_changes() has run"
+    ACK_FOLLOWS = "the original routes the ACK for a 2xx along this path too"
+
 
 Facts = frozenset[str]
 
@@ -137,10 +144,8 @@ class FlowState:
     @property
     def in_dialog(self) -> bool | None:
         """True if only in-dialog requests get here, False if only initial ones do, else None."""
-        is_in_dialog, is_initial = (
-            bool(self.request_kinds_mask & IN_DIALOG_MASK),
-            bool(self.request_kinds_mask & ~IN_DIALOG_MASK),
-        )
+        is_in_dialog = bool(self.request_kinds_mask & IN_DIALOG_MASK)
+        is_initial = bool(self.request_kinds_mask & ~IN_DIALOG_MASK)
         return None if is_in_dialog == is_initial else is_in_dialog
 
     @property
@@ -152,8 +157,8 @@ class FlowState:
 UNREACHABLE: Final = FlowState()
 INITIAL_STATE: Final = FlowState(
     [
-        (frozenset({FACT_UNHANDLED, FACT_ROUTE_UNCHECKED}), IN_DIALOG_MASK >> 1),
-        (frozenset({FACT_UNHANDLED, FACT_ACK_FOLLOWS}), IN_DIALOG_MASK),
+        (frozenset({Fact.UNHANDLED, Fact.ROUTE_UNCHECKED}), IN_DIALOG_MASK >> 1),
+        (frozenset({Fact.UNHANDLED, Fact.ACK_FOLLOWS}), IN_DIALOG_MASK),
     ]
 )
 
@@ -205,14 +210,14 @@ def narrow_state_by_condition(
         mask = sum(_METHOD_MASKS.get(each, 0) for each in asked)
         is_uncommon = bool(asked - {*METHODS, "ACK", "CANCEL"})
         if ("ACK" in asked) != test_result:
-            path = path.with_facts(removed=[FACT_ACK_FOLLOWS])
+            path = path.with_facts(removed=[Fact.ACK_FOLLOWS])
         return path.restricted_to(
             mask | _METHOD_MASKS["other"] * is_uncommon if test_result else ~mask
         )
     if isinstance(test, Call) and test.name == "has_totag":
         return path.restricted_to(IN_DIALOG_MASK if test_result else ~IN_DIALOG_MASK)
     if isinstance(test, Call) and test.name in _DIALOG_ROUTE_TESTS and not test_result:
-        return path.with_facts(removed=[FACT_ACK_FOLLOWS])  # an ACK has its dialog's Route
+        return path.with_facts(removed=[Fact.ACK_FOLLOWS])  # an ACK has its dialog's Route
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return narrow_state_by_condition(path, test.operand, not test_result, defined)
     if isinstance(test, BinaryOperation) and test.operator == "!=":

@@ -25,15 +25,9 @@ from workers.convert.code import (
     str_literal,
 )
 from workers.convert.destinations import report_ack_destination
-from workers.convert.flow_state import (
-    FACT_DYNAMIC_ROUTING,
-    FACT_GATEWAY_IN_URI,
-    FACT_GATEWAY_SELECTED,
-    FACT_NEXT_HOP_SET,
-    FACT_TARGET_CHANGED,
-)
+from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
-from workers.convert.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
+from workers.convert.mappings import SEVERITY_SECURITY
 from workers.convert.scope import (
     DISPATCH_BY_PRIORITY,
     DISPATCH_BY_WEIGHT,
@@ -63,10 +57,10 @@ _MODULE_BY_FUNCTION_PREFIX: Final = {
 def _build_gateway_selection(
     scope: TranslationScope, call: Call, arguments_code: str, *facts: str
 ) -> PythonExpression:
-    if scope.function.context not in (REQUEST_CONTEXT, FAILURE_CONTEXT):
+    if scope.context not in (REQUEST_CONTEXT, FAILURE_CONTEXT):
         return reject_call(scope, call, "gateways are selected before the relay")
     report_ack_destination(scope)
-    scope.add_facts(FACT_NEXT_HOP_SET, FACT_TARGET_CHANGED, FACT_GATEWAY_SELECTED, *facts)
+    scope.add_facts(Fact.NEXT_HOP_SET, Fact.TARGET_CHANGED, Fact.GATEWAY_SELECTED, *facts)
     return PythonExpression(f"select_gateways(request, {arguments_code})", BOOL)
 
 
@@ -98,21 +92,19 @@ def _convert_dispatch(scope: TranslationScope, call: Call) -> PythonExpression:
         scope.constants[_ORDER_BY_ALGORITHM[algorithm]] = ""
     if algorithm == "8" and len(set(_ALGORITHM.findall(scope.script_text))) > 1:
         text = "priorities now apply to all dispatcher sets, also to those with other algorithms"
-        scope.add_report_note(text, SEVERITY_ROUTING)
+        scope.add_report_note(text)
     for name, usual in (("use_default", "0"), ("force_dst", "1")):
         if scope.modparam(f"dispatcher.{name}") not in ("", usual):
-            scope.add_report_note(
-                f"{format_expression(call)}: {name} is not converted", SEVERITY_ROUTING
-            )
+            scope.add_report_note(f"{format_expression(call)}: {name} is not converted")
     return _build_gateway_selection(
-        scope, call, ", ".join(filter(None, arguments_code)), *[FACT_GATEWAY_IN_URI] * is_in_uri
+        scope, call, ", ".join(filter(None, arguments_code)), *[Fact.GATEWAY_IN_URI] * is_in_uri
     )
 
 
 def _convert_load_balance(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `lb_start(1, "pstn")`; `load_balance()` continues a selection if there is one."""
     name = _gateway_set_name(scope, "load_balancer", text_argument(scope, call))
-    continues = call.name != "lb_start" and scope.path.kinds_with_fact(FACT_GATEWAY_SELECTED)
+    continues = call.name != "lb_start" and scope.may_hold(Fact.GATEWAY_SELECTED)
     code = _build_gateway_selection(
         scope, call, f"{name}, resource={text_argument(scope, call, 1).text}"
     )
@@ -125,7 +117,7 @@ def _convert_do_routing(scope: TranslationScope, call: Call) -> PythonExpression
     if argument_text(scope, call):
         group = f"group={as_int(translate_argument(scope, call.arguments[0])).text}"
     return _build_gateway_selection(
-        scope, call, f"request.routes({group})", FACT_GATEWAY_IN_URI, FACT_DYNAMIC_ROUTING
+        scope, call, f"request.routes({group})", Fact.GATEWAY_IN_URI, Fact.DYNAMIC_ROUTING
     )
 
 
@@ -143,26 +135,22 @@ def _convert_next_gateway(scope: TranslationScope, call: Call) -> PythonExpressi
     """Translate `ds_next_dst()` and similar."""
     is_in_uri, is_by_rules = call.name == "ds_next_domain", call.name.endswith("gw")
     scope.add_facts(
-        FACT_NEXT_HOP_SET,
-        FACT_TARGET_CHANGED,
-        FACT_GATEWAY_SELECTED,
-        *[FACT_GATEWAY_IN_URI, FACT_DYNAMIC_ROUTING][: is_in_uri + 2 * is_by_rules],
+        Fact.NEXT_HOP_SET,
+        Fact.TARGET_CHANGED,
+        Fact.GATEWAY_SELECTED,
+        *[Fact.GATEWAY_IN_URI, Fact.DYNAMIC_ROUTING][: is_in_uri + 2 * is_by_rules],
     )
     return PythonExpression(f"next_gateway(request{', in_uri=True' * is_in_uri})", BOOL)
 
 
 def _convert_find_gateway(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `ds_is_from_list(1)`, `ds_is_in_list("$si", "$sp", 1)` and `is_from_gw()`."""
-    module, arguments_code = (
-        _MODULE_BY_FUNCTION_PREFIX[call.name[:2]],
-        [argument_text(scope, call, at) for at in range(3)],
-    )
+    module = _MODULE_BY_FUNCTION_PREFIX[call.name[:2]]
+    arguments_code = [argument_text(scope, call, at) for at in range(3)]
     if call.name == "ds_is_from_list":
-        host, port, group = (
-            "$si",
-            "0" if arguments_code[1] in ("1", "3") else "$sp",
-            arguments_code[0],
-        )
+        host = "$si"
+        port = "0" if arguments_code[1] in ("1", "3") else "$sp"
+        group = arguments_code[0]
     elif module == "drouting":
         host, port, group = "$si", "0" if "n" in arguments_code else "$sp", ""
     else:

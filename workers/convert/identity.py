@@ -29,23 +29,17 @@ from workers.convert.code import (
     logical_and,
     quote_python_string,
 )
-from workers.convert.flow_state import (
-    FACT_AUTH_REJECTED,
-    FACT_CHANGES_APPLIED,
-    FACT_REPLY_HEADERS_ADDED,
-    FACT_UNHANDLED,
-)
+from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, IfStatement, format_expression
 from workers.convert.idioms import find_unconverted_actions, is_called_conditionally
 from workers.convert.mappings import (
     FUNCTION_MAP,
     SEVERITY_MINOR,
-    SEVERITY_ROUTING,
     SEVERITY_SECURITY,
 )
 from workers.convert.matching import build_method_test
 from workers.convert.passwords import password_argument
-from workers.convert.scope import IS_KAMAILIO_KEY, REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
+from workers.convert.scope import REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
 from workers.convert.variables import translate_variable
 
 AUTHENTICATED: Final = PythonExpression("user is not None", BOOL, COMPARISON_PRECEDENCE)
@@ -59,7 +53,7 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
 
     Unlike the original functions, `authorize()` sends the challenge or rejection itself.
     """
-    if scope.function.context != REQUEST_CONTEXT:
+    if scope.context != REQUEST_CONTEXT:
         return reject_call(
             scope, call, "only the request route can authenticate", SEVERITY_SECURITY
         )
@@ -77,12 +71,12 @@ def _convert_authorize(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def report_ignored_changes(scope: TranslationScope, call: Call) -> None:
     """Report earlier statements that a response which sipherd builds itself does not reflect."""
-    if scope.path.kinds_with_fact(FACT_REPLY_HEADERS_ADDED):
+    if scope.may_hold(Fact.REPLY_HEADERS_ADDED):
         text = f"{call.name}() responds without the headers from append_to_reply()"
-        scope.add_report_note(text, SEVERITY_ROUTING)
-    if scope.path.kinds_with_fact(FACT_CHANGES_APPLIED):
+        scope.add_report_note(text)
+    if scope.may_hold(Fact.CHANGES_APPLIED):
         text = f"{call.name}() reads the received request, even after msg_apply_changes()"
-        scope.add_report_note(text, SEVERITY_ROUTING)
+        scope.add_report_note(text)
 
 
 def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
@@ -98,23 +92,23 @@ def _challenge_arguments(scope: TranslationScope, call: Call) -> list[str]:
 
 def report_rejected_request(scope: TranslationScope) -> None:
     """Report a script that goes on after a failed authentication, without having challenged."""
-    if scope.path.kinds_with_fact(FACT_AUTH_REJECTED):
+    if scope.may_hold(Fact.AUTH_REJECTED):
         text = "the original continues after a failed authentication; authorize() has rejected it"
         scope.add_report_note(text, SEVERITY_SECURITY)
-        scope.add_facts(removed=[FACT_AUTH_REJECTED])
+        scope.add_facts(removed=[Fact.AUTH_REJECTED])
 
 
 def _convert_challenge(scope: TranslationScope, call: Call) -> PythonExpression:
     report_ignored_changes(scope, call)
-    if scope.path.kinds_with_fact(FACT_UNHANDLED):
+    if scope.may_hold(Fact.UNHANDLED):
         scope.emit_line(f"request.challenge({', '.join(_challenge_arguments(scope, call))})")
-    scope.add_facts(removed=[FACT_UNHANDLED, FACT_AUTH_REJECTED])
+    scope.add_facts(removed=[Fact.UNHANDLED, Fact.AUTH_REJECTED])
     return scope.skip("authorize() has sent the challenge")
 
 
 def _convert_consume_credentials(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `consume_credentials()`. `authorize()` leaves them only in a REGISTER."""
-    if scope.path.kinds_with_fact(FACT_UNHANDLED) and "REGISTER" in scope.path.methods:
+    if scope.may_hold(Fact.UNHANDLED) and "REGISTER" in scope.path.methods:
         is_verified = PythonExpression('request.values.get("user")', BOOL)
         test = logical_and(build_method_test(scope, {"REGISTER"}), is_verified)
         scope.emit_guarded(test, 'del request.headers["Authorization"]')
@@ -149,7 +143,7 @@ def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
         "$tu": "request.received.to_uri",
     }
     uri = uris.get({"uri": "$ru", "from_uri": "$fu", "to_uri": "$tu"}.get(text, text))
-    if uri and scope.function.context != REPLY_CONTEXT:
+    if uri and scope.context != REPLY_CONTEXT:
         test = "request.is_for_us" if uri == "request.uri" else f"request.is_local({uri})"
         if not _ALIAS_FOR_ANY_PORT.search(scope.script_text):
             return PythonExpression(test, BOOL)
@@ -161,13 +155,13 @@ def _convert_is_local(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `check_source_address()`, `allow_source_address()` and similar."""
-    if scope.function.context == REPLY_CONTEXT:
+    if scope.context == REPLY_CONTEXT:
         return reject_call(scope, call, _REPLY_SOURCE_HINT, SEVERITY_SECURITY)
     text = argument_text(scope, call).removeprefix("default:") or "1"
     if not re.fullmatch(r"\d+|\$.*", text):
         return reject_call(scope, call, "sipherd has one table of addresses", SEVERITY_SECURITY)
     given = text if text.isdigit() else as_int(translate_argument(scope, call.arguments[0])).text
-    if IS_KAMAILIO_KEY in scope.constants and not re.fullmatch(r"[1-9]\d*", given):
+    if scope.is_kamailio and not re.fullmatch(r"[1-9]\d*", given):
         given = f"({given}) or -1"  # group 0 would match every group
     output = scope.modparam("permissions.peer_tag_avp")
     if call.name.startswith("check_"):  # OpenSIPS' functions have an output and a pattern
@@ -185,7 +179,7 @@ def _convert_check_address(scope: TranslationScope, call: Call) -> PythonExpress
 
 def _convert_source_group(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `get_source_group($var(x))`, or Kamailio's function that returns the group."""
-    if scope.function.context == REPLY_CONTEXT:
+    if scope.context == REPLY_CONTEXT:
         return reject_call(scope, call, _REPLY_SOURCE_HINT, SEVERITY_SECURITY)
     is_listed = PythonExpression("request.source_group is not None", BOOL, COMPARISON_PRECEDENCE)
     if call.name == "get_source_group":
@@ -209,13 +203,13 @@ def _convert_flood_check(scope: TranslationScope, call: Call) -> PythonExpressio
         if seconds:
             scope.constants["[flood] remove_latency"] = str(seconds)
         else:
-            scope.add_report_note(f"{action} does not run for a flooding source", SEVERITY_ROUTING)
+            scope.add_report_note(f"{action} does not run for a flooding source")
     if not any(bans.values()):
         text = "sipherd drops a flooding source's requests for 120 s: see [flood] remove_latency"
         scope.add_report_note(text, SEVERITY_MINOR)
     if _may_exempt_sources(scope):
         text = "[flood] counts every source: list those that skip this check in [flood] trusted"
-        scope.add_report_note(text, SEVERITY_ROUTING)
+        scope.add_report_note(text)
     return scope.skip("[flood] drops the traffic of a flooding address before the policy runs")
 
 
@@ -238,9 +232,7 @@ def _ban_seconds(scope: TranslationScope, action: str) -> int:
 def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `rl_check(name, limit, algorithm)` and `pl_check(name, algorithm, limit)`."""
     limit_at, algorithm_at = (2, 1) if call.name == "pl_check" else (1, 2)
-    if len(call.arguments) <= limit_at or (
-        call.name == "rl_check" and IS_KAMAILIO_KEY in scope.constants
-    ):
+    if len(call.arguments) <= limit_at or (call.name == "rl_check" and scope.is_kamailio):
         return reject_call(scope, call, "pass the pipe's limit to request.rate_limit()")
     given = [
         text_argument(scope, call).text,
@@ -253,10 +245,8 @@ def _convert_rate_limit(scope: TranslationScope, call: Call) -> PythonExpression
 
 def _convert_update_stat(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `update_stat("name", "+1")`; any other form has been reported."""
-    name, by = (
-        re.sub(r"\W", "_", argument_text(scope, call)),
-        argument_text(scope, call, 1).lstrip("+"),
-    )
+    name = re.sub(r"\W", "_", argument_text(scope, call))
+    by = argument_text(scope, call, 1).lstrip("+")
     if name[:1].isalpha() and by.isdigit():
         scope.emit_line(f'request.count("{name}"{"" if by == "1" else f", {int(by)}"})')
     return TRUE

@@ -9,12 +9,7 @@ from workers.convert.code import TRUE, PythonExpression, constant_value, str_lit
 from workers.convert.grammar import Call, Variable
 from workers.convert.report import VERDICT_CONVERTED, VERDICT_NEEDS_DECISION
 from workers.convert.scope import TranslationScope
-from workers.convert.variables import (
-    is_kamailio,
-    join_format_parts,
-    split_format_string,
-    translate_format_part,
-)
+from workers.convert.variables import join_format_parts, split_format_string, translate_format_part
 
 LEVEL_BY_FUNCTION: Final = {
     **dict.fromkeys(("xlog", "xlogl", "xlogm", "xerr", "xcrit", "xalert", "xbug"), "error"),
@@ -30,7 +25,7 @@ def convert_log(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `xlog([facility,] [level,] text)`, `xinfo(text)`, `log(level, text)` and so on."""
     *options, text = [literal_text(scope, each) for each in call.arguments] or [""]
     level = _parse_log_level(scope, options[-1]) if options else LEVEL_BY_FUNCTION[call.name]
-    if call.name == "xlog" and not options and not is_kamailio(scope):
+    if call.name == "xlog" and not options and not scope.is_kamailio:
         level = "info"
     parts = [text.strip()] if call.name == "log" else split_format_string(text.strip())
     message = join_format_parts([_logged_value(scope, each) for each in parts])
@@ -46,7 +41,7 @@ def _parse_log_level(scope: TranslationScope, text: str) -> str:
     """Return the log level for a name such as "L_WARN" or a number; "info" for a variable."""
     if not text.lstrip("-").isdigit():
         return _LEVEL_BY_LETTER.get(text[2:3].upper() if text[:2] == "L_" else "", "info")
-    warning, debug = (0, 3) if is_kamailio(scope) else (1, 4)
+    warning, debug = (0, 3) if scope.is_kamailio else (1, 4)
     if int(text) <= warning:
         return "warning" if int(text) == warning else "error"
     return "info" if int(text) < debug else "debug"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import warnings
+from functools import cache
 
 from workers.convert.code import (
     ATOM_PRECEDENCE,
@@ -25,10 +26,9 @@ from workers.convert.code import (
 )
 from workers.convert.flow_state import METHODS
 from workers.convert.grammar import Expression
-from workers.convert.mappings import SEVERITY_ROUTING
 from workers.convert.scope import REPLY_CONTEXT, TranslationScope
 from workers.convert.value_runtime import python_regex
-from workers.convert.variables import is_kamailio, script_constant_value
+from workers.convert.variables import script_constant_value
 
 
 def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpression:
@@ -44,7 +44,7 @@ def build_method_test(scope: TranslationScope, methods: set[str]) -> PythonExpre
         return FALSE
     if not odd and not others:
         return TRUE
-    owner = "reply" if scope.function.context == REPLY_CONTEXT else "request"
+    owner = "reply" if scope.context == REPLY_CONTEXT else "request"
     if "other" in named or (len(others) == 1 and others != ["other"] and not odd):
         return _build_membership_test(f"{owner}.method", others, "!=", "not in")
     return _build_membership_test(f"{owner}.method", [*named, *odd], "==", "in")
@@ -77,7 +77,7 @@ def translate_regex_match(
             f"{as_str(left).as_operand(ATOM_PRECEDENCE)}.startswith({head})", BOOL
         )
     text = as_str(left).text
-    if not is_kamailio(scope) and left.kind in NULLABLE_TYPES:  # there, null matches no pattern
+    if not scope.is_kamailio and left.kind in NULLABLE_TYPES:  # there, null matches no pattern
         text = left.text if left.kind == OPTIONAL else f"transform({left.text}, str)"
     return PythonExpression(f"matches({text}, {pattern.text})", BOOL)
 
@@ -88,9 +88,7 @@ def translate_pattern(scope: TranslationScope, pattern: PythonExpression) -> Pyt
     if source is None:
         return PythonExpression(f"python_regex({as_str(pattern).text})", STR)
     if re.search(r"(?<!\\)(?:\\\\)*\\d", source):
-        scope.add_report_note(
-            f"{source}: \\d is the letter d, as in the original, not a digit", SEVERITY_ROUTING
-        )
+        scope.add_report_note(f"{source}: \\d is the letter d, as in the original, not a digit")
     return checked_pattern(scope, python_regex(source))
 
 
@@ -114,9 +112,13 @@ def build_status_test(scope: TranslationScope, name: str, pattern: str) -> Pytho
         return checked
     if re.search(r"\$\(?[A-Za-z]", pattern):
         return scope.report_unsupported(pattern, "the pattern contains a variable")
-    found = map(int, filter(re.compile(source).search, map(str, range(100, 700))))
+    return _build_status_set_test(name, source)
+
+
+@cache
+def _build_status_set_test(name: str, pattern: str) -> PythonExpression:
     runs: list[list[int]] = []
-    for each in found:
+    for each in map(int, filter(re.compile(pattern).search, map(str, range(100, 700)))):
         if runs and runs[-1][-1] == each - 1:
             runs[-1].append(each)
         else:

@@ -14,19 +14,17 @@ from workers.convert.arguments import (
     translate_argument,
 )
 from workers.convert.code import BOOL, TRUE, PythonExpression, as_int, as_str
-from workers.convert.flow_state import FACT_CONTACT_FIXED, FACT_MULTIPLE_BRANCHES, FACT_RELAYED
+from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call
 from workers.convert.mappings import (
     FUNCTION_MAP,
     SEVERITY_MINOR,
     SEVERITY_RECORDS,
-    SEVERITY_ROUTING,
 )
 from workers.convert.policy_runtime import rtpengine_options
 from workers.convert.scope import (
     BRANCH_CONTEXT,
     FAILURE_CONTEXT,
-    IS_KAMAILIO_KEY,
     REPLY_CONTEXT,
     TranslationScope,
 )
@@ -70,7 +68,7 @@ def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
     names = re.split(r"\s*,\s*", text)
     bits = (
         _NAT_TEST_BITS.get(call.name)
-        or _NAT_TEST_BITS["kamailio" if IS_KAMAILIO_KEY in scope.constants else "opensips"]
+        or _NAT_TEST_BITS["kamailio" if scope.is_kamailio else "opensips"]
     )
     if re.fullmatch(r"\d+|0x[0-9a-f]+", text) and not (flags := parse_script_number(text)) >> len(
         bits
@@ -85,7 +83,7 @@ def _convert_nat_test(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_fix_contact(scope: TranslationScope, call: Call) -> PythonExpression:
-    scope.add_facts(FACT_CONTACT_FIXED)
+    scope.add_facts(Fact.CONTACT_FIXED)
     return scope.skip(FUNCTION_MAP[call.name].sipherd_equivalent)
 
 
@@ -106,7 +104,7 @@ def _convert_fix_nated_sdp(scope: TranslationScope, call: Call) -> PythonExpress
 
 def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `rtpengine_manage()` and similar. sipherd needs only the first offer of a call."""
-    context, is_recording = scope.function.context, "recording" in call.name
+    context, is_recording = scope.context, "recording" in call.name
     is_end = context == FAILURE_CONTEXT and call.name.endswith("manage")
     is_offer = (
         scope.path.has_initial_invite and context != REPLY_CONTEXT and "answer" not in call.name
@@ -119,16 +117,14 @@ def _convert_anchor_media(scope: TranslationScope, call: Call) -> PythonExpressi
         )
     if is_end or not is_offer:
         if scope.pass_number and not scope.is_variable_assigned(_ANCHORING_CALLS_KEY):
-            scope.add_report_note("call anchor_media() for the initial INVITE", SEVERITY_ROUTING)
+            scope.add_report_note("call anchor_media() for the initial INVITE")
         return scope.skip("sipherd controls the media relay once anchor_media() has started it")
-    if scope.path.kinds_with_fact(FACT_RELAYED):
+    if scope.may_hold(Fact.RELAYED):
         scope.add_report_note(
             "a later attempt keeps the media options of the first one", SEVERITY_MINOR
         )
-    if given and context == BRANCH_CONTEXT and scope.path.kinds_with_fact(FACT_MULTIPLE_BRANCHES):
-        scope.add_report_note(
-            "parallel branches all get the media options of the last one", SEVERITY_ROUTING
-        )
+    if given and context == BRANCH_CONTEXT and scope.may_hold(Fact.MULTIPLE_BRANCHES):
+        scope.add_report_note("parallel branches all get the media options of the last one")
     scope.get_variable_usage(_ANCHORING_CALLS_KEY).value_types.add(BOOL)
     text = ", ".join(given)
     if re.search(r"start_recording|set_rtp\w+_set|_use_set", scope.script_text):
@@ -150,7 +146,7 @@ def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
     understood = re.compile("|".join([_IMPLIED_FLAGS, *known]), re.I)
     if unknown := [each for each in dict.fromkeys(words.split()) if not understood.fullmatch(each)]:
         text = f"rtpengine flags {' '.join(unknown)} are not converted: see anchor_media()"
-        scope.add_report_note(text, SEVERITY_ROUTING)
+        scope.add_report_note(text)
     if variables and options:
         return [f"**rtpengine_options({translate_text(scope, flags).text})"]
     return [f"{name}={value!r}".replace("'", '"') for name, value in options.items()]

@@ -34,15 +34,10 @@ from workers.convert.code import (
     regex_literal,
     str_literal,
 )
-from workers.convert.flow_state import (
-    FACT_MULTIPLE_BRANCHES,
-    FACT_ROUTE_UNCHECKED,
-    methods_tested_by_condition,
-)
+from workers.convert.flow_state import Fact, methods_tested_by_condition
 from workers.convert.grammar import OMITTED_ARGUMENT, Call
 from workers.convert.mappings import (
     SEVERITY_MINOR,
-    SEVERITY_ROUTING,
     SEVERITY_SECURITY,
     split_words,
 )
@@ -50,7 +45,6 @@ from workers.convert.matching import build_method_test
 from workers.convert.scope import (
     BRANCH_CONTEXT,
     CHECKS_PRELOADED_ROUTE,
-    IS_KAMAILIO_KEY,
     REPLY_CONTEXT,
     TranslationScope,
 )
@@ -80,7 +74,7 @@ def _convert_is_method(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_has_totag(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.function.context == REPLY_CONTEXT:
+    if scope.context == REPLY_CONTEXT:
         return PythonExpression("bool(reply.received.to_tag)", BOOL)
     known = scope.path.in_dialog
     return (
@@ -89,7 +83,7 @@ def _convert_has_totag(scope: TranslationScope, call: Call) -> PythonExpression:
 
 
 def _convert_is_first_hop(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.function.context == REPLY_CONTEXT:
+    if scope.context == REPLY_CONTEXT:
         return PythonExpression("is_first_hop(request, reply)", BOOL)
     return PythonExpression(
         'len(request.headers.get_all("Via", split=True)) == 1', BOOL, COMPARISON_PRECEDENCE
@@ -156,10 +150,7 @@ def _build_header_addition(scope: TranslationScope, function: str, name: str, gi
     """
     message, name = message_object_name(scope), name.lower()
     was_appended, was_inserted = (
-        any(
-            scope.path.kinds_with_fact(f"{ADDED_HEADER_FACT_PREFIX}{each} by {verb}")
-            for each in ("*", name)
-        )
+        any(scope.may_hold(f"{ADDED_HEADER_FACT_PREFIX}{each} by {verb}") for each in ("*", name))
         or (
             name == "*"
             and any(
@@ -212,7 +203,7 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
     if name.lower() == "route" and message == "request":
         scope.constants[CHECKS_PRELOADED_ROUTE] = ""
         scope.emit_line("request.remove_routes()")
-        scope.add_facts(removed=[FACT_ROUTE_UNCHECKED])
+        scope.add_facts(removed=[Fact.ROUTE_UNCHECKED])
         return PythonExpression('"Route" in request.received.headers', BOOL, COMPARISON_PRECEDENCE)
     if _is_managed_header(name):
         return reject_call(scope, call, _MANAGED_HEADER_NOTE)
@@ -221,7 +212,7 @@ def _convert_remove_header(scope: TranslationScope, call: Call) -> PythonExpress
         return FALSE
     code = text_argument(scope, call).text
     is_added = name.lower() not in _removed_header_names(scope.script_text) or any(
-        scope.path.kinds_with_fact(ADDED_HEADER_FACT_PREFIX + each) for each in ("*", name.lower())
+        scope.may_hold(ADDED_HEADER_FACT_PREFIX + each) for each in ("*", name.lower())
     )
     if is_added or call is not scope.call_with_ignored_result:
         return PythonExpression(f"remove_received({message}, [{code}])", BOOL)
@@ -244,7 +235,7 @@ def _convert_add_diversion(scope: TranslationScope, call: Call) -> PythonExpress
 
 def _emit_from_to_change(scope: TranslationScope, header: str, arguments: list[str]) -> None:
     """Emit `change_from()` or `change_to()`, which only an initial request needs."""
-    test = FALSE if scope.function.context == REPLY_CONTEXT else build_initial_request_test(scope)
+    test = FALSE if scope.context == REPLY_CONTEXT else build_initial_request_test(scope)
     if test == FALSE:
         text = f"{header.title()} is not changed here; sipherd keeps the initial request's change"
         scope.add_report_note(text, SEVERITY_MINOR)
@@ -253,12 +244,8 @@ def _emit_from_to_change(scope: TranslationScope, header: str, arguments: list[s
 
 
 def _note_change_for_all_branches(scope: TranslationScope, part: str) -> None:
-    if scope.function.context == BRANCH_CONTEXT and scope.path.kinds_with_fact(
-        FACT_MULTIPLE_BRANCHES
-    ):
-        scope.add_report_note(
-            f"parallel branches all get the {part} of the last one", SEVERITY_ROUTING
-        )
+    if scope.context == BRANCH_CONTEXT and scope.may_hold(Fact.MULTIPLE_BRANCHES):
+        scope.add_report_note(f"parallel branches all get the {part} of the last one")
 
 
 def _display_name(code: PythonExpression) -> str:
@@ -294,7 +281,7 @@ def _assign_from_to_variable(
 def _convert_has_body(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `has_body("application/sdp")`. Only Kamailio's does not search multipart bodies."""
     message, wanted = message_object_name(scope), argument_text(scope, call).lower()
-    searches_parts = call.name != "has_body" or IS_KAMAILIO_KEY not in scope.constants
+    searches_parts = call.name != "has_body" or not scope.is_kamailio
     if call.name == "sdp_content" or (wanted == "application/sdp" and searches_parts):
         return PythonExpression(f"bool({message}.sdp)", BOOL)
     has_body = PythonExpression(f"bool({message}.received.body)", BOOL)

@@ -156,10 +156,8 @@ class TranslationPass(RouteTranslator):
         self, key: str, block: RouteBlock, previous_pass: TranslationPass | None
     ) -> RouteTranslation:
         """Translate a route, or reuse the previous result if its inputs are unchanged."""
-        state, old = (
-            self._entry_state(key),
-            previous_pass.translations.get(key) if previous_pass else None,
-        )
+        state = self._entry_state(key)
+        old = previous_pass.translations.get(key) if previous_pass else None
         if (
             old
             and self.pass_number > FULL_RETRANSLATION_PASSES

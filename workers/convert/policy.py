@@ -157,10 +157,8 @@ class PolicyBuilder:
 
     def _build_function_source(self, key: str, summary: RouteSummary) -> str:
         kind, name = key.partition("[")[0], self._function_name(key)
-        exits, is_called = (
-            "exit" in summary.jump_kinds,
-            kind.startswith("route") and key != MAIN_ROUTE,
-        )
+        exits = "exit" in summary.jump_kinds
+        is_called = kind.startswith("route") and key != MAIN_ROUTE
         gives, words = "None", {"exit": "", "return": ""}
         if summary.return_kind:
             gives = f"{summary.return_kind}{' | None' * exits}"

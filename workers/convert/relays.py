@@ -32,20 +32,7 @@ from workers.convert.destinations import (
     emit_relay_option,
 )
 from workers.convert.dialogs import emit_cdr_fields
-from workers.convert.flow_state import (
-    FACT_CONTACT_FIXED,
-    FACT_DYNAMIC_ROUTING,
-    FACT_GATEWAY_SELECTED,
-    FACT_MULTIPLE_BRANCHES,
-    FACT_NEXT_HOP_SET,
-    FACT_RELAY_AWAITED,
-    FACT_RELAYED,
-    FACT_ROUTE_UNCHECKED,
-    FACT_SEND_SOCKET_SET,
-    FACT_TARGET_CHANGED,
-    FACT_UNHANDLED,
-    IN_DIALOG_MASK,
-)
+from workers.convert.flow_state import IN_DIALOG_MASK, Fact
 from workers.convert.grammar import Call, IfStatement, format_expression
 from workers.convert.identity import report_rejected_request
 from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
@@ -57,7 +44,6 @@ from workers.convert.scope import (
     DEFAULT_REPLY_ROUTE,
     FAILURE_CONTEXT,
     FLAG_EFFECT,
-    IS_KAMAILIO_KEY,
     OTHER_EFFECT,
     REPLY_CONTEXT,
     REQUEST_CONTEXT,
@@ -92,9 +78,9 @@ TIMEOUT_PARAMETERS: Final = {
 
 def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_relay()`, using the destination that the preceding statements have set."""
-    if scope.function.context in (REPLY_CONTEXT, BRANCH_CONTEXT):
-        return reject_call(scope, call, f"a {scope.function.context} route cannot relay")
-    if call.name == "forward" and scope.path.kinds_with_fact(FACT_MULTIPLE_BRANCHES):
+    if scope.context in (REPLY_CONTEXT, BRANCH_CONTEXT):
+        return reject_call(scope, call, f"a {scope.context} route cannot relay")
+    if call.name == "forward" and scope.may_hold(Fact.MULTIPLE_BRANCHES):
         scope.emit_line('request.values.pop("branches", None)', "forward() does not fork")
     if not _emit_address_argument(scope, call):
         return reject_call(scope, call, "pass the address as relay(next_hop=)")
@@ -110,34 +96,30 @@ def convert_relay(scope: TranslationScope, call: Call) -> PythonExpression:
     _report_differences(scope, armed["failure_route"])
     has_routes = armed["failure_route"] or armed["branch_route"]
     if any(armed.values()) and call.name == "forward":
-        scope.add_report_note(
-            "forward() was stateless, but here the armed routes run", SEVERITY_ROUTING
-        )
-    if has_routes or scope.path.kinds_with_fact(FACT_GATEWAY_SELECTED):
+        scope.add_report_note("forward() was stateless, but here the armed routes run")
+    if has_routes or scope.may_hold(Fact.GATEWAY_SELECTED):
         text = "await relay_with_routes(request)" if has_routes else "await relay(request)"
     else:
-        is_plain = not scope.path.kinds_with_fact(FACT_NEXT_HOP_SET) and not default_relay_options(
-            scope
-        )
+        is_plain = not scope.may_hold(Fact.NEXT_HOP_SET) and not default_relay_options(scope)
         text = "request.relay()" if is_plain else "relay(request)"
     if is_allowed != TRUE:  # the relay changes what the test reads
         scope.emit_line(f"result = {is_allowed.text}")
         is_allowed = PythonExpression("result", BOOL)
     scope.emit_guarded(is_allowed, text)
-    if scope.function.context == REQUEST_CONTEXT:
+    if scope.context == REQUEST_CONTEXT:
         scope.write_variable("relayed", TRUE)
     waits = (
-        [FACT_RELAY_AWAITED]
-        if armed["failure_route"] or scope.path.kinds_with_fact(FACT_GATEWAY_SELECTED)
+        [Fact.RELAY_AWAITED]
+        if armed["failure_route"] or scope.may_hold(Fact.GATEWAY_SELECTED)
         else []
     )
     scope.add_facts(
-        FACT_RELAYED,
+        Fact.RELAYED,
         *waits,
         removed=[
-            FACT_UNHANDLED,
-            FACT_TARGET_CHANGED,
-            FACT_MULTIPLE_BRANCHES,
+            Fact.UNHANDLED,
+            Fact.TARGET_CHANGED,
+            Fact.MULTIPLE_BRANCHES,
             *_routes_disarmed_by_relay(scope),
         ],
     )
@@ -149,14 +131,12 @@ def _ignore_preloaded_route(scope: TranslationScope) -> None:
 
     If no path of the script looks at it, the main route rejects such requests instead.
     """
-    if CHECKS_PRELOADED_ROUTE in scope.constants and scope.path.kinds_with_fact(
-        FACT_ROUTE_UNCHECKED
-    ):
+    if CHECKS_PRELOADED_ROUTE in scope.constants and scope.may_hold(Fact.ROUTE_UNCHECKED):
         test = build_initial_request_test(scope)
         if scope.is_variable_assigned("follows_route"):
             test = logical_and(test, negate_expression(scope.read_variable("follows_route")))
         scope.emit_guarded(test, "request.remove_routes()")
-        scope.add_facts(removed=[FACT_ROUTE_UNCHECKED])
+        scope.add_facts(removed=[Fact.ROUTE_UNCHECKED])
 
 
 def _build_repeated_relay_test(scope: TranslationScope) -> PythonExpression:
@@ -165,32 +145,29 @@ def _build_repeated_relay_test(scope: TranslationScope) -> PythonExpression:
     Kamailio needs a new destination, and OpenSIPS must not have received a 6xx.
     """
     path = scope.path
-    if IS_KAMAILIO_KEY not in scope.constants:
+    if not scope.is_kamailio:
         is_blocked = (
-            scope.function.context == FAILURE_CONTEXT
-            and scope.modparam("tm.disable_6xx_block") != "1"
+            scope.context == FAILURE_CONTEXT and scope.modparam("tm.disable_6xx_block") != "1"
         )
         return (
             PythonExpression(f"{_FAILURE_RESPONSE_CODE}.status < 600", BOOL, COMPARISON_PRECEDENCE)
             if is_blocked
             else TRUE
         )
-    if not path.kinds_with_fact(FACT_RELAYED) or "uac_auth" in scope.script_text:
+    if not path.kinds_with_fact(Fact.RELAYED) or "uac_auth" in scope.script_text:
         return TRUE
-    if path.kinds_with_fact(FACT_UNHANDLED):  # this is the first relay on some paths
-        if path.kinds_with_fact(FACT_TARGET_CHANGED) & path.kinds_with_fact(FACT_RELAYED):
-            scope.add_report_note(
-                "a request that is already relayed gets no further branch", SEVERITY_ROUTING
-            )
+    if path.kinds_with_fact(Fact.UNHANDLED):  # this is the first relay on some paths
+        if path.kinds_with_fact(Fact.TARGET_CHANGED) & path.kinds_with_fact(Fact.RELAYED):
+            scope.add_report_note("a request that is already relayed gets no further branch")
         return negate_expression(scope.read_variable("relayed"))
-    if not path.kinds_with_fact(FACT_TARGET_CHANGED) and path.kinds_with_fact(
-        FACT_MULTIPLE_BRANCHES
+    if not path.kinds_with_fact(Fact.TARGET_CHANGED) and path.kinds_with_fact(
+        Fact.MULTIPLE_BRANCHES
     ):
         scope.emit_line('request.uri = request.values["branches"].pop(0).uri', "only the branches")
         emit_next_hop(scope, NONE_LITERAL)
     return (
         TRUE
-        if path.kinds_with_fact(FACT_TARGET_CHANGED) or path.kinds_with_fact(FACT_MULTIPLE_BRANCHES)
+        if path.kinds_with_fact(Fact.TARGET_CHANGED) or path.kinds_with_fact(Fact.MULTIPLE_BRANCHES)
         else FALSE
     )
 
@@ -201,25 +178,17 @@ def _report_differences(scope: TranslationScope, has_failure_route: bool) -> Non
     The differences depend on what the script has done to the request before the relay.
     """
     path = scope.path
-    if path.kinds_with_fact(FACT_DYNAMIC_ROUTING) and path.kinds_with_fact(FACT_SEND_SOCKET_SET):
-        scope.add_report_note(
-            "set the socket on the gateway, or dr_rules does not apply", SEVERITY_ROUTING
-        )
-    if scope.function.context == REQUEST_CONTEXT and path.request_kinds_mask & ~(
-        path.kinds_with_fact(FACT_UNHANDLED) | path.kinds_with_fact(FACT_RELAYED)
+    if path.kinds_with_fact(Fact.DYNAMIC_ROUTING) and path.kinds_with_fact(Fact.SEND_SOCKET_SET):
+        scope.add_report_note("set the socket on the gateway, or dr_rules does not apply")
+    if scope.context == REQUEST_CONTEXT and path.request_kinds_mask & ~(
+        path.kinds_with_fact(Fact.UNHANDLED) | path.kinds_with_fact(Fact.RELAYED)
     ):
-        scope.add_report_note(
-            "sipherd does not relay a request that it has responded to", SEVERITY_ROUTING
-        )
-    fixed = path.restricted_to(path.kinds_with_fact(FACT_CONTACT_FIXED) & ~IN_DIALOG_MASK).methods
+        scope.add_report_note("sipherd does not relay a request that it has responded to")
+    fixed = path.restricted_to(path.kinds_with_fact(Fact.CONTACT_FIXED) & ~IN_DIALOG_MASK).methods
     if "REGISTER" in fixed and "add_path" not in scope.script_text:
-        scope.add_report_note(
-            "a relayed REGISTER keeps its Contact: call request.add_path()", SEVERITY_ROUTING
-        )
+        scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
     if "INVITE" in fixed and not re.search("record_route|topology_hiding", scope.script_text):
-        scope.add_report_note(
-            "the Contact stays as it is: call request.record_route()", SEVERITY_ROUTING
-        )
+        scope.add_report_note("the Contact stays as it is: call request.record_route()")
     for key in (
         (*path.facts_with_prefix("onreply_route["), DEFAULT_REPLY_ROUTE)
         if has_failure_route
@@ -228,7 +197,7 @@ def _report_differences(scope: TranslationScope, has_failure_route: bool) -> Non
         known = scope.previous_routes.get(key)
         if known and known.effects & {FLAG_EFFECT, OTHER_EFFECT}:
             text = f"{key} runs only for forwarded responses, so not before the failure_route"
-            scope.add_report_note(text, SEVERITY_ROUTING)
+            scope.add_report_note(text)
 
 
 def default_relay_options(scope: TranslationScope) -> dict[str, float]:
@@ -250,7 +219,7 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
         given = [":".join(given)]
     for flags in filter(_RELAY_FLAGS.fullmatch, given):
         if not _IMPLIED_FLAGS.fullmatch(flags):
-            scope.add_report_note(f"the relay flags {flags} are not converted", SEVERITY_ROUTING)
+            scope.add_report_note(f"the relay flags {flags} are not converted")
     given = [each for each in given if not _RELAY_FLAGS.fullmatch(each)]
     transport = call.name.partition("t_relay_to_")[2]
     if not given or given == ["uri:host", "uri:port"]:
@@ -260,9 +229,9 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
         return False
     port, transport = found[3] or "", found[1] or transport
     hop = f"sip:{found[2]}{port and f':{port}'}{transport and f';transport={transport}'}"
-    has_more_targets = scope.path.kinds_with_fact(
-        FACT_MULTIPLE_BRANCHES
-    ) or scope.path.facts_with_prefix("failure_route[")
+    has_more_targets = scope.may_hold(Fact.MULTIPLE_BRANCHES) or scope.path.facts_with_prefix(
+        "failure_route["
+    )
     template = "set_outbound_proxy(request, {})" if has_more_targets else SET_DESTINATION
     emit_next_hop(scope, translate_format_string(scope, hop), template)
     return True
@@ -285,7 +254,7 @@ def _routes_disarmed_by_relay(scope: TranslationScope) -> list[str]:
 
     OpenSIPS keeps its branch route.
     """
-    kinds = ["failure_route[", *["branch_route["] * (IS_KAMAILIO_KEY in scope.constants)]
+    kinds = ["failure_route[", *["branch_route["] * (scope.is_kamailio)]
     return [key for kind in kinds for key in scope.path.facts_with_prefix(kind)]
 
 
@@ -296,18 +265,16 @@ def _enter_armed_routes(scope: TranslationScope, kind: str) -> bool:
     effect.
     """
     removed = [
-        FACT_UNHANDLED,
-        FACT_RELAY_AWAITED,
-        FACT_TARGET_CHANGED,
+        Fact.UNHANDLED,
+        Fact.RELAY_AWAITED,
+        Fact.TARGET_CHANGED,
         *_routes_disarmed_by_relay(scope),
-        *[FACT_MULTIPLE_BRANCHES] * (kind != "branch_route"),
+        *[Fact.MULTIPLE_BRANCHES] * (kind != "branch_route"),
     ]
-    if kind == "failure_route" and IS_KAMAILIO_KEY not in scope.constants:
+    if kind == "failure_route" and not scope.is_kamailio:
         removed += GATEWAY_FACTS[1:]
-    has_effect, state = (
-        False,
-        scope.path.with_facts([FACT_RELAYED] * (kind == "failure_route"), removed),
-    )
+    has_effect = False
+    state = scope.path.with_facts([Fact.RELAYED] * (kind == "failure_route"), removed)
     for key in scope.path.facts_with_prefix(f"{kind}["):
         scope.record_route_entry(key, state.restricted_to(scope.path.kinds_with_fact(key)))
         has_effect |= scope.route_has_effect(kind, key[len(kind) + 1 : -1])
@@ -317,7 +284,7 @@ def _enter_armed_routes(scope: TranslationScope, kind: str) -> bool:
 def _convert_t_on_route(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_on_failure("X")`, `t_on_branch("X")` and `t_on_reply("X")`."""
     kind, name = _ROUTE_TYPE_BY_T_ON_FUNCTION[call.name], argument_text(scope, call)
-    if "$" in name or scope.function.context == REPLY_CONTEXT:
+    if "$" in name or scope.context == REPLY_CONTEXT:
         return reject_call(
             scope, call, f'assign the function to request.values["{_ARMED_ROUTE_KEYS[kind]}"]'
         )
@@ -352,18 +319,18 @@ def _convert_route_type_test(scope: TranslationScope, call: Call) -> PythonExpre
     """Translate `is_reply()`, `t_is_failure_route()` and similar into a constant."""
     scope.skip("the type of the route decides this test")
     if call.name == "is_request":
-        return FALSE if scope.function.context == REPLY_CONTEXT else TRUE
-    return TRUE if scope.function.context in call.name else FALSE
+        return FALSE if scope.context == REPLY_CONTEXT else TRUE
+    return TRUE if scope.context in call.name else FALSE
 
 
 def _convert_check_transaction(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.skip("sipherd handles retransmissions, CANCEL and ACK before the policy runs")
-    return FALSE if scope.function.context == REQUEST_CONTEXT else TRUE
+    return FALSE if scope.context == REQUEST_CONTEXT else TRUE
 
 
 def _convert_response_test(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `t_check_status("486|408")` and the tests for a timeout."""
-    context, name = scope.function.context, call.name
+    context, name = scope.context, call.name
     if context not in (REPLY_CONTEXT, FAILURE_CONTEXT):
         return reject_call(scope, call, "there is no response at this point")
     if name == "t_check_status":
@@ -388,11 +355,11 @@ def _convert_response_test(scope: TranslationScope, call: Call) -> PythonExpress
 def _read_response(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:
     """Translate `$rs` and `$rr` of a response, or `$T_reply_code` and `$T_reply_reason`."""
     is_status = variable.base in ("rs", "T_reply_code")
-    if scope.function.context == REPLY_CONTEXT:
+    if scope.context == REPLY_CONTEXT:
         return PythonExpression(*(("reply.status", INT) if is_status else ("reply.reason", STR)))
     if variable.base in ("rs", "rr"):
         return NONE_LITERAL
-    if scope.function.context != FAILURE_CONTEXT:
+    if scope.context != FAILURE_CONTEXT:
         return scope.report_unsupported(f"${variable.base}", "there is no response at this point")
     if is_status:
         return PythonExpression(_FAILURE_STATUS_CODE, INT)
@@ -432,13 +399,11 @@ def _convert_serial_forking(scope: TranslationScope, call: Call) -> PythonExpres
 
 def _convert_next_contacts(scope: TranslationScope, call: Call) -> PythonExpression:
     scope.skip("relay() tries all contacts in the order of their q values")
-    return FALSE if scope.function.context == FAILURE_CONTEXT else TRUE
+    return FALSE if scope.context == FAILURE_CONTEXT else TRUE
 
 
 def _convert_uac_auth(scope: TranslationScope, call: Call) -> PythonExpression:
-    scope.add_report_note(
-        "set the gateway's username and password in sipherd.toml", SEVERITY_ROUTING
-    )
+    scope.add_report_note("set the gateway's username and password in sipherd.toml")
     return FALSE
 
 

@@ -25,21 +25,15 @@ from workers.convert.code import (
     logical_and,
     str_literal,
 )
-from workers.convert.flow_state import (
-    FACT_AUTH_REJECTED,
-    FACT_RELAYED,
-    FACT_REPLY_HEADERS_ADDED,
-    FACT_UNHANDLED,
-)
+from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
 from workers.convert.identity import report_ignored_changes, report_rejected_request
 from workers.convert.layout import IfNode, LineNode
-from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
+from workers.convert.mappings import SEVERITY_MINOR
 from workers.convert.matching import build_method_test
 from workers.convert.messages import translate_header_lines
 from workers.convert.scope import (
     BRANCH_CONTEXT,
-    IS_KAMAILIO_KEY,
     REPLY_CONTEXT,
     REQUEST_CONTEXT,
     TranslationScope,
@@ -51,38 +45,38 @@ _REPLY_HEADERS_CODE: Final = 'request.values.get("reply_headers", [])'
 
 def _convert_reply(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `sl_send_reply(404, "Not here")` and similar."""
-    if scope.function.context in (REPLY_CONTEXT, BRANCH_CONTEXT):
-        return reject_call(scope, call, f"a {scope.function.context} route cannot respond here")
+    if scope.context in (REPLY_CONTEXT, BRANCH_CONTEXT):
+        return reject_call(scope, call, f"a {scope.context} route cannot respond here")
     status = as_int(translate_argument(scope, call.arguments[0]))
     number = constant_number(status)
     if number is not None and not 100 <= number <= 699:
         return reject_call(scope, call, "this is not a status code")
     if number == 100:
         return scope.skip("sipherd sends 100 Trying by itself")
-    if scope.path.kinds_with_fact(FACT_AUTH_REJECTED):
+    if scope.may_hold(Fact.AUTH_REJECTED):
         text = f"{format_expression(call)}: authorize() has already sent 401, 407 or 403"
         scope.add_report_note(text, SEVERITY_MINOR)
-        scope.add_facts(removed=[FACT_AUTH_REJECTED])
-        if not scope.path.kinds_with_fact(FACT_UNHANDLED):
+        scope.add_facts(removed=[Fact.AUTH_REJECTED])
+        if not scope.may_hold(Fact.UNHANDLED):
             return TRUE
-    if scope.function.context == REQUEST_CONTEXT and scope.path.kinds_with_fact(FACT_RELAYED):
+    if scope.context == REQUEST_CONTEXT and scope.may_hold(Fact.RELAYED):
         text = "a response after the relay cancels it; the original let it continue"
-        scope.add_report_note(text, SEVERITY_ROUTING)
+        scope.add_report_note(text)
     given = [status.text]
     text = argument_text(scope, call, 1)
     reason = as_str(translate_format_string(scope, text))
-    if call.name == "t_reply" and IS_KAMAILIO_KEY in scope.constants and not text.startswith("$"):
+    if call.name == "t_reply" and scope.is_kamailio and not text.startswith("$"):
         reason = str_literal(text)  # it takes a variable or a constant, but no mixture
     if text and not (number and constant_value(reason) == reason_phrase(number).decode()):
         given.append(reason.text)
-    headers = [_REPLY_HEADERS_CODE] if scope.path.kinds_with_fact(FACT_REPLY_HEADERS_ADDED) else []
+    headers = [_REPLY_HEADERS_CODE] if scope.may_hold(Fact.REPLY_HEADERS_ADDED) else []
     if number is None or 300 <= number < 400:
         headers.append(f"redirect_contacts(request, {status.text})")
     given += [f"headers={' + '.join(headers)}"] if headers else []
     given += [f"body={text_argument(scope, call, 2).text}"] if call.name.endswith("body") else []
     scope.emit_line(f"request.reply({', '.join(given)})")
     if number and number >= 200:
-        scope.add_facts(removed=[FACT_UNHANDLED])
+        scope.add_facts(removed=[Fact.UNHANDLED])
     return TRUE
 
 
@@ -97,10 +91,10 @@ def _convert_options_reply(scope: TranslationScope, call: Call) -> PythonExpress
 
 
 def _convert_reply_error(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.function.context != REQUEST_CONTEXT or not scope.path.kinds_with_fact(FACT_UNHANDLED):
+    if scope.context != REQUEST_CONTEXT or not scope.may_hold(Fact.UNHANDLED):
         return scope.skip("relay() and save() send their own error responses")
     scope.emit_line("request.reply(500)")
-    scope.add_facts(removed=[FACT_UNHANDLED])
+    scope.add_facts(removed=[Fact.UNHANDLED])
     return TRUE
 
 
@@ -111,15 +105,15 @@ def _convert_append_to_reply(scope: TranslationScope, call: Call) -> PythonExpre
         return lines
     pairs = lines if isinstance(lines, str) else f"[{', '.join(f'({each})' for each in lines)}]"
     scope.emit_line(f'request.values.setdefault("reply_headers", []).extend({pairs})')
-    scope.add_facts(FACT_REPLY_HEADERS_ADDED)
+    scope.add_facts(Fact.REPLY_HEADERS_ADDED)
     return TRUE
 
 
 def _convert_change_status(scope: TranslationScope, call: Call) -> PythonExpression:
-    if scope.function.context != REPLY_CONTEXT:
+    if scope.context != REPLY_CONTEXT:
         return reject_call(scope, call, "only an on_reply handler can change a response")
     if "503" in " ".join(map(format_expression, scope.enclosing_tests)):
-        scope.add_report_note("a 503 becomes 500 without running a reply route", SEVERITY_ROUTING)
+        scope.add_report_note("a 503 becomes 500 without running a reply route")
     status = as_int(translate_argument(scope, call.arguments[0])).text
     scope.emit_line(f"reply.change_status({status}, {text_argument(scope, call, 1).text})")
     return TRUE
@@ -131,23 +125,23 @@ def _convert_save(scope: TranslationScope, call: Call) -> PythonExpression:
     is_silent = (
         "no-reply" in flags or ("r" in flags and "-" not in flags) or flags.endswith(tuple("2367"))
     )
-    if scope.function.context != REQUEST_CONTEXT or is_silent:
+    if scope.context != REQUEST_CONTEXT or is_silent:
         return reject_call(scope, call, "this mid-registrar feature is not supported")
     saves = set(re.findall(r"\bsave\s*\(\s*([^;)]*?)\s*\)", scope.script_text))
     if len(saves) > 1:
         text = "sipherd has one location table, and one set of [registrar] options for all calls"
-        scope.add_report_note(text, SEVERITY_ROUTING)
+        scope.add_report_note(text)
     if is_single := flags.endswith(("4", "5")):
         scope.constants["[registrar] max_contacts"] = "1"
     if is_single or re.search("force-|^[^-]*f[^-]*$", flags):
         scope.constants["[registrar] when_full"] = '"replace"'
-    if IS_KAMAILIO_KEY not in scope.constants:
+    if not scope.is_kamailio:
         modes = enumerate(("off", "lazy", "strict"))
         mode = next((each for at, each in modes if re.search(f"p{at}|path-{each}", flags)), "none")
         scope.constants["[registrar] path_mode"] = f'"{mode}"'
     report_ignored_changes(scope, call)
     report_rejected_request(scope)
-    scope.add_facts(removed=[FACT_UNHANDLED])
+    scope.add_facts(removed=[Fact.UNHANDLED])
     return PythonExpression("request.save()", BOOL)
 
 
@@ -156,7 +150,7 @@ def _convert_handle_subscribe(scope: TranslationScope, call: Call) -> PythonExpr
     scope.add_report_note(text, SEVERITY_MINOR)
     is_other = PythonExpression("not await request.accept_subscription()", BOOL, NOT_PRECEDENCE)
     scope.nodes.append(IfNode(is_other, [LineNode("request.reply(489)")], []))
-    scope.add_facts(removed=[FACT_UNHANDLED])
+    scope.add_facts(removed=[Fact.UNHANDLED])
     return TRUE
 
 

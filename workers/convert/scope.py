@@ -79,7 +79,7 @@ DISPATCH_BY_PRIORITY = "ds_select_dst() takes the gateway with the highest prior
 DISPATCH_BY_WEIGHT = "ds_select_dst() shares calls by the weights of the gateways"
 DISPATCHER_FROM_FILE = "the sets of dispatcher come from a file, not from a table"
 DIALOG_FLAG = "the flag that creates a dialog, dlg_flag"
-CDR_FIELD_PREFIX = "the variable for the CDR field "
+CDR_FIELDS = "the extra CDR fields, as name=variable"
 CHECKS_PRELOADED_ROUTE = "the script looks at the Route of new requests"
 
 
@@ -253,11 +253,24 @@ class TranslationScope:
         statements, at = self.current_block
         return statements[max(at - 8, 0) : at]
 
-    @property
-    def following_statements(self) -> list[Statement]:
-        """The statements after the current one in its block."""
+    def following_statements(self, limit: int | None = None) -> list[Statement]:
+        """Return the statements after the current one in its block, at most `limit` of them."""
         statements, at = self.current_block
-        return statements[at + 1 :]
+        return statements[at + 1 : limit and at + 1 + limit]
+
+    def may_hold(self, *facts: str) -> bool:
+        """Return True if any of the facts may hold for a request that gets here."""
+        return any(map(self.path.kinds_with_fact, facts))
+
+    @property
+    def is_kamailio(self) -> bool:
+        """True for a Kamailio script, and False for an OpenSIPS script."""
+        return IS_KAMAILIO_KEY in self.constants
+
+    @property
+    def context(self) -> str:
+        """The kind of route that is being translated, such as `REPLY_CONTEXT`."""
+        return self.function.context
 
     @property
     def can_await(self) -> bool:
@@ -420,7 +433,7 @@ class TranslationScope:
             f"missing({quote_python_string(f'{self.locations[self.row]} {short}')})", ANY
         )
 
-    def add_report_note(self, text: str, severity: str) -> None:
+    def add_report_note(self, text: str, severity: str = SEVERITY_ROUTING) -> None:
         """Add a note on the current script statement to the conversion report.
 
         The note describes a difference in behaviour that the operator must review.

@@ -10,15 +10,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from workers.convert.mappings import (
-    SEVERITY_MINOR,
-    SEVERITY_RECORDS,
-    NameMapping,
-    split_words,
-)
+from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, NameMapping, split_words
 from workers.convert.reading import read_script_text
 from workers.convert.report import NOTHING_TO_DO, VERDICT_NEEDS_DECISION
-from workers.convert.scope import CDR_FIELD_PREFIX
+from workers.convert.scope import CDR_FIELDS
 from workers.convert.setting_map import find_setting
 from workers.settings.database_url import USERINFO_PATTERN
 from workers.settings.gateways import validate_sip_uri
@@ -464,7 +459,9 @@ def _convert_cdr_fields(
         elif name == "acc.log_extra" and source in _STANDARD_CDR_VARIABLES:
             continue
         elif name in ("acc.db_extra", "acc.log_extra") and _REQUEST_VARIABLE.fullmatch(source):
-            builder.constants[f"{CDR_FIELD_PREFIX}{column}"] = source
+            builder.constants[CDR_FIELDS] = (
+                f"{builder.constants.get(CDR_FIELDS, '')} {column}={source}"
+            )
         elif not re.fullmatch(rf"\$dlg_va[rl]\({re.escape(column)}\)", source):
             column = ""
         if column.isidentifier() and len(builder.get_list_setting("dialog", "cdr_variables")) < 32:

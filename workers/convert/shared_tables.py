@@ -17,14 +17,9 @@ from workers.convert.code import (
     is_unsupported,
     quote_python_string,
 )
-from workers.convert.mappings import SEVERITY_ROUTING
 from workers.convert.scope import TranslationScope
 from workers.convert.storage import initial_parameter_value
-from workers.convert.variables import (
-    ParsedVariable,
-    is_kamailio,
-    translate_text,
-)
+from workers.convert.variables import ParsedVariable, translate_text
 
 
 class _TableEntryCode(NamedTuple):
@@ -54,7 +49,7 @@ def _translate_table_entry(
 ) -> _TableEntryCode | None:
     """Translate `name=>key`; return None if the script defines no such table."""
     if variable.base == "shv":
-        module = "pv" if is_kamailio(scope) else "cfgutils"
+        module = "pv" if scope.is_kamailio else "cfgutils"
         initial = initial_parameter_value(scope, f"{module}.shvset", variable.argument).text
         key = quote_python_string(variable.argument)
         return _TableEntryCode(build_table(scope, "shared_variables", 0), key, initial, 0, False)
@@ -119,6 +114,4 @@ def write_table_entry(
     else:
         scope.emit_line(f"{entry.table}.set({entry.key}, {code.text})")
     if entry.seconds and not entry.restarts_expiry and code.kind != NONE:
-        scope.add_report_note(
-            "updateexpire=0: here, an assignment restarts the expiry", SEVERITY_ROUTING
-        )
+        scope.add_report_note("updateexpire=0: here, an assignment restarts the expiry")

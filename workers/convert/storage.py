@@ -31,12 +31,10 @@ from workers.convert.code import (
     str_literal,
     with_default,
 )
-from workers.convert.mappings import SEVERITY_ROUTING
 from workers.convert.scope import DEFAULT_REPLY_ROUTE, REPLY_CONTEXT, TranslationScope
 from workers.convert.variables import (
     PROCESS_VARIABLE_CLASSES,
     ParsedVariable,
-    is_kamailio,
     resolved_variable_name,
     script_variable_name,
     translate_variable,
@@ -161,10 +159,8 @@ def read_script_variable(
     """Translate a read of a `$var`, `$avp`, `$xavp`, `$xavu`, `$json` or `$uac_req`."""
     if "$" in script_variable_name(variable):
         return scope.report_unsupported(text, "the variable's name is computed at run time")
-    name, setting = (
-        resolved_variable_name(scope, variable),
-        modparam_using_variable(scope, variable),
-    )
+    name = resolved_variable_name(scope, variable)
+    setting = modparam_using_variable(scope, variable)
     if setting in scope.readers:
         return scope.readers[setting](scope, variable)
     field = _GATEWAY_FIELDS.get(setting) or _GATEWAY_FIELDS.get(
@@ -174,17 +170,15 @@ def read_script_variable(
         return PythonExpression(f'gateway_field(request, "{field}")', OPTIONAL)
     scope.get_variable_usage(name).reading_routes.add(scope.function.name)
     initial = NONE_LITERAL
-    if variable.base in ("var", "vz") and is_kamailio(scope):
+    if variable.base in ("var", "vz") and scope.is_kamailio:
         initial = initial_parameter_value(scope, "pv.varset", variable.argument)
     if scope.pass_number and not _known_types(scope, name) and initial in (NONE_LITERAL, ZERO):
         if setting:
-            return scope.report_unsupported(text, f"only {setting} sets it", SEVERITY_ROUTING)
+            return scope.report_unsupported(text, f"only {setting} sets it")
         if _may_be_set_elsewhere(scope, variable):
-            scope.add_report_note(f"{text}: no converted statement sets it", SEVERITY_ROUTING)
+            scope.add_report_note(f"{text}: no converted statement sets it")
     if variable.base in ("avp", "xavp") and _is_avp_hidden_in_reply(scope, name):
-        scope.add_report_note(
-            f"{text}: the original hides the request's AVPs in this route", SEVERITY_ROUTING
-        )
+        scope.add_report_note(f"{text}: the original hides the request's AVPs in this route")
     if variable.base == "avp" and (
         variable.subscript not in ("", "0") or _avp_needs_stack(scope, name)
     ):
@@ -224,9 +218,9 @@ def _assigned_variables(script: str) -> set[tuple[str, str]]:
 
 def _is_avp_hidden_in_reply(scope: TranslationScope, name: str) -> bool:
     """Return True in a reply route that cannot see the value which another route has set."""
-    if scope.function.context != REPLY_CONTEXT or name in scope.function.assigned_variables:
+    if scope.context != REPLY_CONTEXT or name in scope.function.assigned_variables:
         return False
-    is_off = not is_kamailio(scope) and (scope.modparam("tm.onreply_avp_mode") or "0") == "0"
+    is_off = not scope.is_kamailio and (scope.modparam("tm.onreply_avp_mode") or "0") == "0"
     previous = scope.previous_variables.get(name)
     is_foreign = previous and any("reply" not in each for each in previous.writing_routes)
     return bool(is_foreign and (is_off or scope.function.name == DEFAULT_REPLY_ROUTE))
@@ -265,10 +259,8 @@ def _read_avp_stack(
     index = ""
     if variable.subscript not in ("", "0"):
         avp_stack(scope, variable)
-        if variable.subscript.startswith("-") and is_kamailio(scope):
-            scope.add_report_note(
-                "a negative AVP index gives null in Kamailio 5.6, not here", SEVERITY_ROUTING
-            )
+        if variable.subscript.startswith("-") and scope.is_kamailio:
+            scope.add_report_note("a negative AVP index gives null in Kamailio 5.6, not here")
         index = f", {translate_index(scope, variable.subscript)}"
     kind = _union_type(_known_types(scope, name) | {NONE})
     return PythonExpression(f'avp(request, "{name}"{index})', kind)
@@ -319,7 +311,7 @@ def write_script_variable(
         return
     name = resolved_variable_name(scope, variable)
     code = as_int(code) if code.kind in (BOOL, "list") else code
-    if variable.base in ("var", "vz") and is_kamailio(scope):
+    if variable.base in ("var", "vz") and scope.is_kamailio:
         code = with_default(code, ZERO)
     _record_write(scope, name, NONE if is_unsupported(code) else code.kind)
     if variable.base == "avp":
@@ -354,7 +346,7 @@ def _write_avp_stack(
     scope: TranslationScope, text: str, variable: ParsedVariable, code: PythonExpression
 ) -> None:
     name, index = resolved_variable_name(scope, variable), variable.subscript
-    if not index or (index != "*" and is_kamailio(scope)):  # Kamailio ignores a numeric index
+    if not index or (index != "*" and scope.is_kamailio):  # Kamailio ignores a numeric index
         avp_stack(scope, variable, code.kind)
         scope.emit_line(f'push_avp(request, "{name}", {code.text})')
         return

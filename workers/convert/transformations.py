@@ -24,12 +24,10 @@ from workers.convert.code import (
     split_outside_brackets,
     without_none,
 )
-from workers.convert.mappings import SEVERITY_ROUTING
 from workers.convert.scope import TranslationScope
 from workers.convert.value_runtime import python_regex
 from workers.convert.variables import (
     NULL_AS_EMPTY_TRANSFORMATION,
-    is_kamailio,
     split_format_string,
     translate_format_part,
     translate_variable,
@@ -173,12 +171,12 @@ def translate_transformation(
     name = name.strip().lower()
     if name == "re.subst":
         rule = scope.last_assigned_literal(rest) if rest.startswith("$") else rest.strip()
-        is_cut = "," in rest and not is_kamailio(scope)  # OpenSIPS ends the argument at a comma
+        is_cut = "," in rest and not scope.is_kamailio  # OpenSIPS ends the argument at a comma
         made = None if is_cut else build_substitution(scope, code, rule or "")
         return made or scope.report_unsupported(
             text, f"the rule of {{{transformation}}} is not understood"
         )
-    table = _KAMAILIO_TRANSFORMATIONS if is_kamailio(scope) else _OPENSIPS_TRANSFORMATIONS
+    table = _KAMAILIO_TRANSFORMATIONS if scope.is_kamailio else _OPENSIPS_TRANSFORMATIONS
     row = table.get(f"{name}," if "," in rest else name) or table.get(name)
     arguments = _translate_arguments(scope, name, rest, row.arguments) if row else None
     if row is None or arguments is None:
@@ -209,7 +207,7 @@ def _translate_arguments(
         else:
             return None
     # a negative length counts from the end in OpenSIPS, but Kamailio rejects it
-    return None if name == "s.substr" and made[1][0] == "-" and is_kamailio(scope) else made
+    return None if name == "s.substr" and made[1][0] == "-" and scope.is_kamailio else made
 
 
 def _apply_transformation(
@@ -249,7 +247,7 @@ def build_substitution(
     scope: TranslationScope, code: PythonExpression, rule: str
 ) -> PythonExpression | None:
     """Translate a sed-style `/pattern/replacement/flags` rule; None if it is not understood."""
-    if not is_kamailio(scope):
+    if not scope.is_kamailio:
         rule = re.sub(r"\\([{}])", r"\1", rule)
     found = re.fullmatch(r"(?s)(.)((?:\\.|(?!\1).)*)\1((?:\\[^u]|(?!\1)[^\\])*)\1([gis]*)", rule)
     if not found:
@@ -262,7 +260,7 @@ def build_substitution(
     ):
         if any(b.startswith(a) for a, b in combinations(group.split("|"), 2)):
             why = "POSIX takes the longest match, Python the first alternative: reorder them"
-            scope.add_report_note(f"{group}: {why}", SEVERITY_ROUTING)
+            scope.add_report_note(f"{group}: {why}")
     flags = "i" * ("i" in found[4]) + ("s" if "s" in found[4] else "m")
     parts, template = [], ""
     for part in split_format_string(re.sub(r"\\(.)", _protect_dollar, found[3])):

@@ -35,14 +35,7 @@ from workers.convert.conditions import (
     translate_while,
 )
 from workers.convert.expressions import translate_condition, translate_value
-from workers.convert.flow_state import (
-    FACT_RELAY_AWAITED,
-    FACT_RELAYED,
-    FACT_UNHANDLED,
-    INITIAL_STATE,
-    UNREACHABLE,
-    FlowState,
-)
+from workers.convert.flow_state import INITIAL_STATE, UNREACHABLE, Fact, FlowState
 from workers.convert.grammar import (
     AssignStatement,
     Call,
@@ -71,7 +64,7 @@ from workers.convert.layout import (
     simplify_nodes,
     walk_nodes,
 )
-from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING, SEVERITY_SECURITY
+from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
 from workers.convert.report import NOTHING_TO_DO, VERDICT_CONVERTED, VERDICT_NEEDS_DECISION
 from workers.convert.scope import (
     BRANCH_CONTEXT,
@@ -114,16 +107,12 @@ class RouteTranslator(TranslationScope):
     ) -> RouteSummary:
         """Translate a route, given what is known of the request on entry."""
         kind = key.partition("[")[0]
-        context, is_called = (
-            ROUTE_CONTEXTS[kind],
-            kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE,
-        )
+        context = ROUTE_CONTEXTS[kind]
+        is_called = kind in SUBROUTE_TYPES.values() and key != MAIN_ROUTE
         self.path = entry_state = entry_state or INITIAL_STATE
-        self.function, self.state_at_returns, self.rc = (
-            RouteFunction(key, context),
-            UNREACHABLE,
-            None,
-        )
+        self.function = RouteFunction(key, context)
+        self.state_at_returns = UNREACHABLE
+        self.rc = None
         self.converted_explanation = f"routing.py, {'route' if is_called else kind}[{block.name}]"
         if context != REQUEST_CONTEXT:
             self.repeatable_routes.add(key)
@@ -202,16 +191,12 @@ class RouteTranslator(TranslationScope):
     def _translate_statement(self, statement: Statement) -> None:
         """Translate one statement, and record in the report whether it needed code."""
         outer = self.statement, self.row, self.last_row, self.skip_reasons
-        self.statement, self.row, self.last_row = (
-            statement,
-            statement.first_line,
-            statement.last_line,
-        )
-        self.skip_reasons, size, is_late = (
-            [],
-            len(self.nodes),
-            self.path.kinds_with_fact(FACT_RELAY_AWAITED),
-        )
+        self.statement = statement
+        self.row = statement.first_line
+        self.last_row = statement.last_line
+        self.skip_reasons = []
+        size = len(self.nodes)
+        is_late = self.may_hold(Fact.RELAY_AWAITED)
         marks = len(self.report.verdict_ranges)
         _STATEMENT_TRANSLATORS[type(statement)](self, statement)  # type: ignore[operator]
         made = self.nodes[size:]
@@ -228,17 +213,15 @@ class RouteTranslator(TranslationScope):
             is_late
             and is_simple
             and made
-            and not self.path.kinds_with_fact(FACT_UNHANDLED)
+            and not self.may_hold(Fact.UNHANDLED)
             and not self.is_logging
         ):
-            self.add_report_note(
-                "this runs only after the relay has its final response", SEVERITY_ROUTING
-            )
+            self.add_report_note("this runs only after the relay has its final response")
         self.statement, self.row, self.last_row, self.skip_reasons = outer
         self.call_with_ignored_result = None
 
     def _translate_call_statement(self, statement: ExpressionStatement) -> None:
-        call, following = statement.value, next(iter(self.following_statements), None)
+        call, following = statement.value, next(iter(self.following_statements(1)), None)
         asked = getattr(following, "test", None) or getattr(following, "value", None)
         if (
             isinstance(call, Call)
@@ -298,7 +281,7 @@ class RouteTranslator(TranslationScope):
         The code after it can then assume that authentication succeeded (return code 1).
         """
         self.nodes.append(IfNode(negate_expression(AUTHENTICATED), [JumpNode("exit")], []))
-        acts = any(find_unconverted_actions(self.following_statements[:1], self.blocks))
+        acts = any(find_unconverted_actions(self.following_statements(1), self.blocks))
         text = (
             "authorize() responds to a failure by itself, so the script's own handling never runs"
         )
@@ -363,11 +346,9 @@ class RouteTranslator(TranslationScope):
 
     def translate_exit(self, drops: bool = False) -> None:
         """Translate `exit` or `drop`; a request without a response or relay is dropped silently."""
-        context = self.function.context
-        if context == REQUEST_CONTEXT and self.path.kinds_with_fact(FACT_UNHANDLED):
-            is_relayed = (
-                self.read_variable("relayed") if self.path.kinds_with_fact(FACT_RELAYED) else FALSE
-            )
+        context = self.context
+        if context == REQUEST_CONTEXT and self.may_hold(Fact.UNHANDLED):
+            is_relayed = self.read_variable("relayed") if self.may_hold(Fact.RELAYED) else FALSE
             self.emit_guarded(negate_expression(is_relayed), "request.drop()")
         elif drops and context == BRANCH_CONTEXT:
             self.emit_line('request.values["drop_branch"] = True')
@@ -375,10 +356,8 @@ class RouteTranslator(TranslationScope):
             self.emit_guarded(
                 PythonExpression("reply.status < 200", BOOL, COMPARISON_PRECEDENCE), "reply.drop()"
             )
-            if self.function.name == DEFAULT_REPLY_ROUTE or self.path.kinds_with_fact(
-                FACT_UNHANDLED
-            ):
-                self.add_report_note("only provisional responses can be dropped", SEVERITY_ROUTING)
+            if self.function.name == DEFAULT_REPLY_ROUTE or self.may_hold(Fact.UNHANDLED):
+                self.add_report_note("only provisional responses can be dropped")
         self._emit_jump(JumpNode("exit"))
 
     # -- expressions ----------------------------------------------------------------------------

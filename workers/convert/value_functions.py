@@ -36,17 +36,13 @@ from workers.convert.external_lookups import (
 )
 from workers.convert.grammar import Call, format_expression
 from workers.convert.log_lines import LEVEL_BY_FUNCTION, convert_log
-from workers.convert.mappings import SEVERITY_ROUTING, SEVERITY_SECURITY
+from workers.convert.mappings import SEVERITY_SECURITY
 from workers.convert.matching import checked_pattern, translate_pattern
 from workers.convert.scope import REPLY_CONTEXT, TranslationScope
 from workers.convert.shared_tables import build_table
 from workers.convert.storage import avp_stack, build_json_field, sql_result_key
 from workers.convert.variable_reads import APPLY_CHANGES_CALLS_KEY, visible_message
-from workers.convert.variables import (
-    parse_variable,
-    translate_text,
-    translate_variable,
-)
+from workers.convert.variables import parse_variable, translate_text, translate_variable
 
 Handler = Callable[[TranslationScope, Call], PythonExpression]
 # Functions whose arguments are all strings; {0} and {1} stand for them.
@@ -122,10 +118,8 @@ def _convert_search(scope: TranslationScope, call: Call) -> PythonExpression:
 
 def _convert_pcre_match(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `pcre_match(text, pattern)` with the flags that the regex module's options set."""
-    text, pattern = (
-        _translate_string_arguments(scope, call)[0],
-        as_str(translate_argument(scope, call.arguments[1])),
-    )
+    text = _translate_string_arguments(scope, call)[0]
+    pattern = as_str(translate_argument(scope, call.arguments[1]))
     if (source := constant_value(pattern)) is not None:
         pattern = checked_pattern(scope, source)
     options = {"caseless": "re.I", "multiline": "re.M", "dotall": "re.S", "extended": "re.X"}
@@ -149,9 +143,9 @@ def _convert_is_present_hf(scope: TranslationScope, call: Call) -> PythonExpress
 
 def _convert_apply_changes(scope: TranslationScope, call: Call) -> PythonExpression:
     """Translate `msg_apply_changes()`, after which the script reads its own changes."""
-    if scope.function.context == REPLY_CONTEXT:
+    if scope.context == REPLY_CONTEXT:
         why = "reads see the received response; use reply.headers for the changed one"
-        scope.add_report_note(f"msg_apply_changes(): {why}", SEVERITY_ROUTING)
+        scope.add_report_note(f"msg_apply_changes(): {why}")
         return TRUE
     scope.get_variable_usage(APPLY_CHANGES_CALLS_KEY).value_types.add(ANY)
     scope.emit_line('request.values["applied changes"] = request.snapshot()')
@@ -231,10 +225,8 @@ def _convert_json_get(scope: TranslationScope, call: Call) -> PythonExpression:
         path = argument_text(scope, call, at)
         if "$" in re.sub(r"\[[^\]]*\]", "", path):
             return scope.report_unsupported(format_expression(call), "the path has a variable")
-        code, value = (
-            build_json_field(scope, document, path, "."),
-            PythonExpression("found[0]", ANY),
-        )
+        code = build_json_field(scope, document, path, ".")
+        value = PythonExpression("found[0]", ANY)
     else:
         document, key = (translate_text(scope, argument_text(scope, call, at)) for at in (0, 1))
         is_quoted = call.name == "json_get_field"
@@ -264,11 +256,9 @@ def _convert_cache_call(scope: TranslationScope, call: Call) -> PythonExpression
     engine = argument_text(scope, call)
     if not re.fullmatch(r"local(?::\w+)?", engine):
         why = "an external cache that other programs may share"
-        return scope.report_unsupported(format_expression(call), why, SEVERITY_ROUTING)
-    table, key = (
-        build_table(scope, engine, 0),
-        _translate_string_arguments(scope, Call("", call.arguments[1:2]))[0].text,
-    )
+        return scope.report_unsupported(format_expression(call), why)
+    table = build_table(scope, engine, 0)
+    key = _translate_string_arguments(scope, Call("", call.arguments[1:2]))[0].text
     if call.name == "cache_remove":
         scope.emit_line(f"{table}.remove({key})")
         return TRUE

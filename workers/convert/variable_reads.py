@@ -32,7 +32,6 @@ from workers.convert.code import (
     without_none,
 )
 from workers.convert.grammar import Literal
-from workers.convert.mappings import SEVERITY_ROUTING
 from workers.convert.scope import REPLY_CONTEXT, TranslationScope
 from workers.convert.shared_tables import read_table_entry
 from workers.convert.storage import avp_stack, read_script_variable, sql_result_key, translate_index
@@ -41,7 +40,6 @@ from workers.convert.transformations import translate_transformation
 from workers.convert.variables import (
     SCRIPT_VARIABLE_CLASSES,
     ParsedVariable,
-    is_kamailio,
     parse_variable,
     translate_format_string,
     translate_text,
@@ -163,7 +161,7 @@ def visible_message(scope: TranslationScope) -> str:
 
     As in the original server, this is the received message without the script's own changes.
     """
-    if scope.function.context == REPLY_CONTEXT:
+    if scope.context == REPLY_CONTEXT:
         return "reply.received"
     return (
         "applied(request)"
@@ -206,16 +204,12 @@ def _read_untransformed(
         return scope.report_unsupported(text, "an index is not supported here")
     key = f"{variable.base}({variable.argument})" if variable.argument else variable.base
     code = (
-        _REPLY_ROUTE_VARIABLES
-        if scope.function.context == REPLY_CONTEXT
-        else _REQUEST_ROUTE_VARIABLES
+        _REPLY_ROUTE_VARIABLES if scope.context == REPLY_CONTEXT else _REQUEST_ROUTE_VARIABLES
     ).get(key)
     if code is not None:
-        code = without_none(code) if key == "rb" and is_kamailio(scope) else code
+        code = without_none(code) if key == "rb" and scope.is_kamailio else code
         if "original_uri" in code.text and scope.is_variable_assigned(APPLY_CHANGES_CALLS_KEY):
-            scope.add_report_note(
-                f"{text} does not change with msg_apply_changes()", SEVERITY_ROUTING
-            )
+            scope.add_report_note(f"{text} does not change with msg_apply_changes()")
         return code._replace(text=code.text.replace("MESSAGE", visible_message(scope)))
     reader = scope.readers.get(variable.base) or _READERS.get(variable.base)
     code = reader(scope, variable) if reader else None
@@ -241,7 +235,7 @@ def _read_header(scope: TranslationScope, variable: ParsedVariable) -> PythonExp
     if variable.subscript in ("", "0"):
         return PythonExpression(f"{headers}.get({name.text})", OPTIONAL)
     if variable.subscript == "*":
-        separator = ', ","' if is_kamailio(scope) else ""
+        separator = ', ","' if scope.is_kamailio else ""
         return PythonExpression(f"joined({lines}{separator})", OPTIONAL)
     return PythonExpression(
         f"item({lines}, {translate_index(scope, variable.subscript)})", OPTIONAL

@@ -21,7 +21,7 @@ from workers.convert.code import (
     with_default,
 )
 from workers.convert.grammar import Expression, Literal, UnaryOperation, Variable, format_expression
-from workers.convert.scope import IS_KAMAILIO_KEY, RESERVED_NAMES, TranslationScope
+from workers.convert.scope import RESERVED_NAMES, TranslationScope
 from workers.convert.tokens import (
     NUMBER,
     TEXT,
@@ -73,11 +73,6 @@ def parse_variable(text: str) -> ParsedVariable:
     subscript = rest[1:-1].strip() if rest[:1] + rest[-1:] == "[]" else rest
     subscript += _TRANSFORMATION.sub("", inner[at:])
     return ParsedVariable(base, argument, subscript, tuple(_TRANSFORMATION.findall(inner[at:])))
-
-
-def is_kamailio(scope: TranslationScope) -> bool:
-    """Return True for a Kamailio script, and False for an OpenSIPS script."""
-    return IS_KAMAILIO_KEY in scope.constants
 
 
 def script_constant_value(scope: TranslationScope, value: Expression) -> str | int | None:
@@ -143,7 +138,7 @@ def resolved_variable_name(scope: TranslationScope, variable: ParsedVariable) ->
         base,
         variable.argument.strip() if base == "avp" else name,
     )  # $avp(i:1) is not $avp(1)
-    if base == "avp" and is_kamailio(scope):
+    if base == "avp" and scope.is_kamailio:
         # Kamailio ignores case only if the XOR of both names' characters is equal too.
         text = identity[1].removeprefix("s:")
         identity = base, text.lower() + "^" * (sum(map(str.isupper, text)) % 2)
@@ -194,7 +189,7 @@ def translate_format_part(scope: TranslationScope, part: str | Variable) -> Pyth
     changes = parse_variable(part.text).transformations
     return (
         as_str(code)
-        if (is_kamailio(scope) and changes) or NULL_AS_EMPTY_TRANSFORMATION in changes
+        if (scope.is_kamailio and changes) or NULL_AS_EMPTY_TRANSFORMATION in changes
         else code
     )
 
