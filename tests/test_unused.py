@@ -31,7 +31,7 @@ USED_ELSEWHERE = {
         "end_reason_text", "ended_at_ms", "lifetime_s", "media_relay_state", "sent_number",
     },
     "fields of the CDR type": {
-        "billed_to", "hung_up", "refused_by", "setup_time",
+        "billed_to", "hung_up", "setup_time",
     },
     "fields that are set by their names": {
         "last_reinvite", "return_reinvite_cseq", "sdp_origins",
