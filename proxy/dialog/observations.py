@@ -129,6 +129,8 @@ def on_unmatched_ack_or_bye(dialog: Dialog, event: int, cseq: int, status: int) 
     callee_tag = read_leg_string(dialog.encoded_record, dialog.callee_leg_offset, at.LEG_TAG)
     parties = call_id, caller_tag, callee_tag, dialog.from_caller, dialog.did
     time = dialog.request_received_ms or store.wall_ms, store.clock_step_ms()
+    if event == DialogEvent.ACK and store.peer_state() != PEERS_IN_SYNC:
+        PeerSyncTimes(store.table).on_foreign_setup(store.wall_ms)  # the 2xx has passed the peer
     ended = apply_or_defer_observation(store, Observation(event, *parties, *time, cseq, status))
     return ended is not None
 

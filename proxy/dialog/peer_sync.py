@@ -64,7 +64,7 @@ class PeerSyncTimes:
         return synced_at + OUTAGE_DETECTION_MS < wall
 
     def on_foreign_setup(self, wall: int) -> None:
-        """Record that a call which only an unreachable peer knows was answered or has failed."""
+        """Record that an unreachable peer has set up a call, or has forwarded its answer."""
         self._arena.put_u64(_FOREIGN_SETUP_AT, wall)
 
     def is_split(self, wall: int) -> bool:

@@ -40,6 +40,7 @@ class Leg:
     status: int = 0  # of the initial INVITE
     final_at: float = 0.0
     acked_at: float = 0.0
+    last_acked_at: float = 0.0  # later than that if the 2xx was retransmitted
     ended_at: float = 0.0
     ended_by: str = ""  # "own BYE", "BYE", "CANCEL", "rejection" or "no ACK"
     bye_status: int = 0  # the response to its own BYE
@@ -358,7 +359,10 @@ class Agent:
         if server is None or server.status < 200:
             return
         server.is_retransmitting = False
-        if (leg := server.leg) is not None and leg.is_up and not leg.acked_at:
+        leg = server.leg
+        if leg is not None and leg.invite is server:
+            leg.last_acked_at = self.scheduler.now
+        if leg is not None and leg.is_up and not leg.acked_at:
             leg.acked_at = self.scheduler.now
             leg.on_event("acked")
 

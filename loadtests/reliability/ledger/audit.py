@@ -60,7 +60,8 @@ def audit_traffic(
         was_unreplicated: Tells whether a call changed just before its node was cut off. Nothing is
             promised for such a call.
         was_in_split_brain: Tells whether both nodes handled a call while they were disconnected.
-            Such a call may fail, but it must have one CDR.
+            Such a call may fail, but it must have one CDR. Its duration may start at a
+            retransmitted 2xx.
     """
     written, cdrs = read_cdrs(cdr_files), defaultdict(list)
     merged = {cdr_identity(cdr): cdr for cdr in sorted(written, key=cdr_rank)}
@@ -71,7 +72,7 @@ def audit_traffic(
         first = call.original or call
         has_failed = any(any(find_call_faults(x)) for x in (first, first.transfer) if x is not None)
         call_faults = [*find_call_faults(call)]
-        cdr_faults = [*find_cdr_faults(call, cdrs[call], has_failed)]
+        cdr_faults = [*find_cdr_faults(call, cdrs[call], has_failed, was_in_split_brain(first))]
         found = call_faults + cdr_faults
         if found and was_unreplicated(first):
             found, excused = [], excused + 1
@@ -133,7 +134,9 @@ def _find_ringing_faults(call: Call) -> Iterator[str]:
             yield f"ring timeout wrong: voicemail was called after {rang_s:.0f} s"
 
 
-def find_cdr_faults(call: Call, cdrs: Sequence[Cdr], has_failed: bool) -> Iterator[str]:
+def find_cdr_faults(
+    call: Call, cdrs: Sequence[Cdr], has_failed: bool, is_split: bool = False
+) -> Iterator[str]:
     """Yield the ways in which a call's CDRs, merged from all nodes, differ from the ledger.
 
     Of a call that `has_failed`, the parties may have different views, so only the number of its
@@ -149,14 +152,16 @@ def find_cdr_faults(call: Call, cdrs: Sequence[Cdr], has_failed: bool) -> Iterat
         if cdr["code"] != status:
             yield f"CDR wrong: the caller got {status}, but it says {_summarize(cdr)}"
         elif answered:
-            yield from _find_billing_faults(call, answered[0], cdr)
+            yield from _find_billing_faults(call, answered[0], cdr, is_split)
 
 
-def _find_billing_faults(call: Call, callee: Leg, cdr: Cdr) -> Iterator[str]:
+def _find_billing_faults(call: Call, callee: Leg, cdr: Cdr, is_split: bool) -> Iterator[str]:
     first = call.original or call
     legs = [first.caller, *(first.transfer or first).answered_legs]
     last_at = max(max(leg.ended_at, leg.bye_done_at) for leg in legs if leg is not None)
     confirmed_at = callee.acked_at if call.caller is None else call.caller.final_at
+    if is_split:  # the node that writes the CDR may have seen only a retransmission
+        confirmed_at = max(confirmed_at, callee.last_acked_at)
     shortest, longest = first.hung_up_at - confirmed_at, last_at - callee.final_at
     if not shortest - DURATION_TOLERANCE_S <= cdr["duration"] <= longest + DURATION_TOLERANCE_S:
         yield f"duration wrong: {shortest:.1f} to {longest:.1f} s, but it says {_summarize(cdr)}"

@@ -213,7 +213,7 @@ class Traffic:
             self._hang_up(call, caller)
         elif not callee.acked_at:  # a callee may send no request before the ACK
             self.scheduler.call_later(1.0, self._act_in_call, call, caller)
-        elif call.kind == "dead":
+        elif call.kind == "dead" and callee.agent.role == "phone":
             call.hung_up_at, callee.agent.is_dead = self.scheduler.now, True
             callee.end("power failure")
         elif call.transfer is not None:

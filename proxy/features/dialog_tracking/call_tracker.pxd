@@ -33,7 +33,7 @@ from proxy.sip.message cimport Message
 from proxy.sip.uri cimport parse_uri
 from proxy.transaction.layer cimport Transaction
 
-cdef int END_REASON_FAILED, STATE_UNCONFIRMED, STATE_DELETED
+cdef int END_REASON_FAILED, STATE_UNCONFIRMED, STATE_ANSWERED, STATE_DELETED
 cdef int AT_ANSWERED, AT_FLAGS, AT_LEGS, AT_OWNER_NODE, AT_STATE
 cdef int FROM, TO, LEG_NOT_REGISTERED
 cdef int DIVERSION, HISTORY_INFO, P_ASSERTED_IDENTITY, REMOTE_PARTY_ID

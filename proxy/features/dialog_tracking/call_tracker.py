@@ -82,6 +82,7 @@ from proxy.features.dialog_tracking.setup_state import (
 from proxy.features.dialog_tracking.stateless_responses import track_stateless_response
 from proxy.features.dialog_tracking.unreplicated import (
     guess_gateway_branches,
+    infer_missed_answer,
     recover_unreplicated_dialog,
     shift_cseq_without_record,
 )
@@ -107,6 +108,7 @@ if not cython.compiled:
     from proxy.shm.words import get_u16, get_u32, get_u64
 
 STATE_UNCONFIRMED = int(DialogState.UNCONFIRMED)
+STATE_ANSWERED = int(DialogState.CONFIRMED_NA)
 STATE_DELETED = int(DialogState.DELETED)
 EMPTY_BYTES = b""
 END_REASON_FAILED = int(EndReason.FAILED)
@@ -248,6 +250,8 @@ class CallTracker(DialogObserver):
         if relay.hiding is not None and relay.hiding.is_b2bua:
             reply_locally_if_needed(relay, dialog)
         method = relay.message.method
+        if dialog.encoded_record[AT_STATE] < STATE_ANSWERED and self.may_miss_calls():
+            infer_missed_answer(dialog, method)
         if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
             restore_refer_event_id(relay, dialog)
         if (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from proxy.core.reject_reasons import MAX_FIELD_BYTES
+from proxy.core.reject_reasons import MAX_FIELD_BYTES, route_cdr_fields
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
     LEG_NOT_REGISTERED,
@@ -31,12 +31,14 @@ from proxy.features.dialog_tracking.setup_state import (
     StoredBranch,
     discard_setup_state,
     find_stored_branch,
+    load_setup_state,
     restore_relay_state,
 )
 from proxy.features.dialog_tracking.unreplicated import (
     read_cseq_shift_of_response,
 )
 from proxy.features.toll_fraud.protected import ProtectedAddresses
+from proxy.limits.bounds import MAX_RESOLVED_TARGETS
 from proxy.sip.address import Address
 from proxy.sip.header_ids import (
     RECORD_ROUTE,
@@ -69,7 +71,11 @@ def track_stateless_response(
     ours: Address = calls.worker.identity.listeners[listener]
     real_address = real_address_for_contact(remote_target(response), EMPTY_BYTES, source)
     stored = find_stored_branch(dialog, response.branch)
-    flags = 0 if stored is None or status < 200 else _record_route(calls, dialog, stored, source)
+    flags = 0
+    if status >= 200 and stored is not None:
+        flags = _record_route(calls, dialog, stored, source)
+    elif status >= 200 and load_setup_state(dialog.encoded_record) is not None:
+        flags = _record_unknown_route(calls, dialog, response, source)
     if status >= 300:
         dialog.cancelled = status == 487  # the worker that saw the CANCEL has crashed
         dialog.stage_extension(b"phrase", response.reason[:MAX_FIELD_BYTES])
@@ -98,6 +104,29 @@ def _record_route(calls: CallTracker, dialog: Dialog, branch: StoredBranch, sour
         dialog, calls.worker.features[ProtectedAddresses], relay, branch.target, source, flags
     )
     return flags
+
+
+def _record_unknown_route(
+    calls: CallTracker, dialog: Dialog, response: Message, source: Address
+) -> int:
+    """Store the CDR fields of a branch that only a peer has recorded; return its leg's flags.
+
+    The response's source identifies the gateway. The number is known only if the Via branch shows
+    that the policy has not changed it.
+    """
+    protected = calls.worker.features[ProtectedAddresses]
+    gateway = protected.gateways and protected.gateways.sources.find_gateway(source, EMPTY_BYTES)
+    if not gateway:
+        return 0
+    relay = restore_relay_state(calls.worker, dialog)
+    target = gateway.target(relay.request_uri, parse_uri(relay.request_uri).user)
+    earlier = [each for each in relay.gateways_tried or () if each[1] != gateway.encoded_name]
+    relay.gateways_tried = [*earlier, (target, gateway.encoded_name)]
+    dialog.pending_extensions = route_cdr_fields(relay, target)
+    attempts = (0, MAX_RESOLVED_TARGETS)  # without and with credentials
+    if all(relay.make_via_branch(target, each) != response.branch for each in attempts):
+        dialog.stage_extension(b"number", EMPTY_BYTES)
+    return LEG_NOT_REGISTERED
 
 
 def _track_in_dialog_response(calls: CallTracker, response: Message, source: Address) -> None:

@@ -116,6 +116,7 @@ class CallTakeover:
         self.dropped_keys: set[bytes] = set()  # calls that this node may have to resume again
         self.probed_keys: set[bytes] = set()  # calls that were resumed again as a probe
         self.unknown_calls = UnknownCallFilter(self.worker, self.store)
+        self.worker.features[UnknownCallFilter] = self.unknown_calls
         self.peer_state = PEERS_IN_SYNC
         self.rescan_at = inf
         self.cut_off_since = inf

@@ -11,15 +11,19 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from proxy.core.cseq import MAX_CSEQ_SHIFT, read_cseq_shift
+from proxy.core.hooks import Feature
+from proxy.core.route import is_masked_contact
 from proxy.dialog.decoded import DialogRecord, Leg
+from proxy.dialog.layout import LEG_STATE
 from proxy.dialog.record import dialog_key
 from proxy.dialog.record_wait import RecentMessages, RecordWait
 from proxy.dialog.states import DialogState
+from proxy.dialog.transitions import copy_with_implied_answer
 from proxy.dialog.unreplicated import placeholder_dialog
 from proxy.features.dialog_tracking.cseq import record_initial_cseq_shift, shift_request_cseq
 from proxy.features.dialog_tracking.setup_state import load_setup_state
 from proxy.limits.bounds import MAX_CSEQ, MAX_DIALOG_LEGS
-from proxy.limits.counters import DROP_REPLIES
+from proxy.limits.counters import DROP_REPLIES, DROP_REQUESTS
 from proxy.shm.cluster_page import PEERS_IN_SYNC
 from proxy.sip.header_ids import RECORD_ROUTE
 from proxy.sip.uri import parse_uri
@@ -37,14 +41,28 @@ if TYPE_CHECKING:
 MAX_GUESSED_GATEWAYS: Final = 16  # with more, a CANCEL waits for the node that knows its call
 
 
-class UnknownCallFilter:
-    """Holds back the failure responses of calls in setup that only an unreachable peer knows."""
+class UnknownCallFilter(Feature):
+    """Holds back the messages that would fail a call which only an unreachable peer knows."""
 
     def __init__(self, worker: WorkerContext, store: DialogStore) -> None:
         self.worker = worker
         self.store = store
         self.record_wait = RecordWait()
         self.cancelled_calls = RecentMessages()
+
+    def on_foreign_route(self, request: Any) -> None:
+        """Drop a request of an unknown topology-hidden call for now, because it has no route."""
+        if self.store.peer_state() == PEERS_IN_SYNC or request.source.transport:
+            return
+        message = request.message
+        is_hidden = request.in_dialog and is_masked_contact(message.request_uri)
+        if (
+            is_hidden
+            and message.method != "ACK"
+            and self.record_wait.must_wait(message, self.worker.now)
+        ):
+            self.worker.counters.add(DROP_REQUESTS, 1)
+            request.dropped = True
 
     def must_drop(self, message: Message, source: Address) -> bool:
         """Return True if a response on an unknown branch is dropped; note an unknown CANCEL.
@@ -112,6 +130,24 @@ def recover_unreplicated_dialog(tracker: DialogTracker, relay: Relay) -> Dialog 
                 _restore_cseq_shift(call, callee, read_cseq_shift(relay.tokens))
                 return tracker.match_dialog(message, did)
     return _placeholder_for_relay(tracker, relay) if tracker.store.rules.replicated else None
+
+
+def infer_missed_answer(dialog: Dialog, method: str) -> None:
+    """Mark a ringing call as answered if it gets a request that needs a confirmed dialog.
+
+    The 2xx has then passed an unreachable peer, which later supplies its time.
+    """
+    store = dialog.store
+    if method not in ("INVITE", "REFER") or dialog.callee_leg_offset < 0:
+        return
+
+    def answer(record: bytes) -> bytes | None:
+        leg = dialog.callee_leg_offset  # it moves if the record has to be read again
+        if record[leg + LEG_STATE] != DialogState.EARLY:
+            return None
+        return copy_with_implied_answer(record, store, leg, store.wall_ms, True)
+
+    dialog.edit_encoded(answer)
 
 
 def shift_cseq_without_record(tracker: DialogTracker, relay: Relay) -> None:

@@ -24,6 +24,7 @@ from proxy.dialog.bridge import (
     is_caller_end_vacant,
     is_leg_answered_by_server,
     is_party_present,
+    read_bridge,
     read_transfer_state,
 )
 from proxy.dialog.cseq_shift import allocate_cseq
@@ -47,6 +48,7 @@ from proxy.dialog.local_requests import (
     routing_to_party,
 )
 from proxy.dialog.record import read_dialog_id
+from proxy.dialog.record_wait import RecentMessages
 from proxy.dialog.session_timers import active_session_timers, record_session_refresh
 from proxy.dialog.states import DialogEvent, DialogState, EndReason
 from proxy.dialog.store import dialog_record_version
@@ -103,6 +105,7 @@ class InDialogSender:
         self.worker = worker
         self.tracker = tracker
         self.intervals = tracker.store.rules.intervals
+        self.gone_parties = RecentMessages()  # 481 responses, by dialog key and `to_caller`
 
     @property
     def bridges(self) -> Any:
@@ -131,8 +134,8 @@ class InDialogSender:
         is_silence = reason in NO_RESPONSE_END_REASONS and not record.flags & at.END_REQUESTED
         if is_silence and self.tracker.store.peer_state() != PEERS_IN_SYNC:
             return  # the peer may have received the ACK or the session refresh
-        if reason:
-            self.end_call(dialog, reason)
+        if reason or (record.bridge_state and self._has_lost_bridged_call(dialog)):
+            self.end_call(dialog, reason or EndReason.PING_TIMEOUT)
         elif record.transfer_state or is_parked_call_check_due(record, self.worker.wall):
             self._refresh_during_transfer(
                 dialog, pings_due(record, self.worker.wall, self.intervals)
@@ -140,6 +143,19 @@ class InDialogSender:
             self.bridges.run_due_actions(dialog)
         elif record.next_check_at <= self.worker.wall:
             self._ping(dialog, pings_due(record, self.worker.wall, self.intervals))
+
+    def _has_lost_bridged_call(self, dialog: Dialog) -> bool:
+        """Return True if the call that `dialog` is bridged with has ended without ending it.
+
+        That happens if a node saw the BYE before it learned of the transfer.
+        """
+        store, bridge = self.tracker.store, read_bridge(dialog.encoded_record)
+        if not store.rules.replicated or store.peer_state() != PEERS_IN_SYNC:
+            return False
+        if bridge is None or bridge.partner is None or read_transfer_state(dialog.encoded_record):
+            return False
+        partner = self.tracker.get_dialog(bridge.partner_key)
+        return partner is None or not partner.is_live
 
     def _is_peer_still_acting(self, dialog: Dialog) -> bool:
         """Return True if a returning peer has just changed a call although this node is active.
@@ -344,12 +360,8 @@ class InDialogSender:
 
         If the failed party is a transferor, the call continues without it.
 
-        Three cases are ignored in a cluster. The first is any result after another node has held
-        the virtual IP, because the response went there; `sent_epoch` is the sharing tag's epoch
-        when the ping was sent. The second is a timeout while a peer is out of sync, because the
-        peer may have received the response. The third is any result in a split brain, because the
-        peer may have seen the BYE and recorded the true end time; a 481 then only stops the call
-        from counting against limits.
+        The result is ignored after another node has held the virtual IP, because the response went
+        there; `sent_epoch` is the sharing tag's epoch when the ping was sent.
         """
         dialog = self._load_owned_dialog(key) if status in DIALOG_GONE_STATUSES else None
         if dialog is None or not dialog.is_live or not is_party_present(dialog.record(), to_caller):
@@ -357,13 +369,10 @@ class InDialogSender:
         store = self.tracker.store
         if store.sharing_tag_epoch(dialog.encoded_record) != sent_epoch:
             return
-        if store.is_split() and status == NO_SUCH_DIALOG and not dialog.record().bridge_state:
-            for profile in list_profile_keys(dialog.encoded_record):
-                store.profiles.remove_member(
-                    profile, read_dialog_id(dialog.encoded_record), store.wall
-                )
-        if store.is_split() or (status != NO_SUCH_DIALOG and store.peer_state() != PEERS_IN_SYNC):
-            return
+        if store.peer_state() != PEERS_IN_SYNC and (
+            status != NO_SUCH_DIALOG or not self._on_481_without_peer(dialog, to_caller)
+        ):
+            return  # the peer may have received the response, or may know why the dialog is gone
         transfer_state = read_transfer_state(dialog.encoded_record)
         if (
             transfer_state is not None
@@ -373,6 +382,23 @@ class InDialogSender:
             self.bridges.get_or_create_transfer(key).on_transferor_left()
         else:
             self.end_call(dialog, reason)
+
+    def _on_481_without_peer(self, dialog: Dialog, to_caller: bool) -> bool:
+        """Handle a ping's 481 while a peer is unreachable; return True if it may end the call.
+
+        In a split brain, the peer may have seen the BYE and recorded the true end time, so the call
+        only stops counting against limits. If the policy transfers calls, the peer may have
+        replaced one party, so the other must have responded 481 too.
+        """
+        store, payload = self.tracker.store, dialog.encoded_record
+        if store.is_split():
+            for profile in list_profile_keys(payload):
+                store.profiles.remove_member(profile, read_dialog_id(payload), store.wall)
+            return False
+        if not self.worker.features[CallTracker].stores_sdp or dialog.record().bridge_state:
+            return True
+        self.gone_parties.add((dialog.key, b"%d" % to_caller), self.worker.now)
+        return self.gone_parties.contains((dialog.key, b"%d" % (not to_caller)), self.worker.now)
 
     def probe_dialog(self, key: bytes, to_caller: bool = False) -> None:
         """Check with OPTIONS whether a call is still up, in case all nodes missed its BYE.
@@ -410,6 +436,7 @@ class InDialogSender:
         if to_caller or (dialog is not None and is_caller_end_vacant(dialog.record())):
             self._on_ping_result(key, to_caller, EndReason.PING_TIMEOUT, sent_epoch, status)
         else:
+            self.gone_parties.add((key, b"0"), self.worker.now)
             self.probe_dialog(key, to_caller=True)
 
     # -- sending ------------------------------------------------------------------------------

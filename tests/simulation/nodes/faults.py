@@ -193,9 +193,7 @@ class Faults:
 
     def split(self) -> Steps:
         """Split brain: both nodes have the virtual IP, and the router alternates between them."""
-        began_at = self._network.scheduler.now
-        self._cut_replication(*self._network.nodes)
-        self._network.is_link_up = False
+        began_at = self._cut_link()
         yield 0.8
         self.standby.set_address(True)
         for turn in range(1, self._network.random.randint(2, 5)):
@@ -204,6 +202,32 @@ class Faults:
             yield self._between(1, 7)
         self.split_brains.append((began_at, self._network.scheduler.now + SYNC_S))
         yield from self._heal()
+
+    def stranded(self) -> Steps:
+        """The cluster link fails, and later the virtual IP moves to the outdated standby."""
+        began_at = self._cut_link()
+        yield self._between(1, 8)
+        for _ in range(self._network.random.randint(1, 2)):
+            self._fail_over()
+            yield self._between(1, 25)
+        self.split_brains.append((began_at, self._network.scheduler.now + SYNC_S))
+        yield from self._heal()
+
+    def flap(self) -> Steps:
+        """The cluster link fails and returns several times, while all traffic goes to one node."""
+        self._route_to(self.active)
+        for _ in range(self._network.random.randint(2, 5)):
+            yield self._between(0.1, 2)
+            self._network.is_link_up = False
+            yield self._between(0.3, 4)
+            self._network.is_link_up = True
+        yield from self._heal()
+
+    def _cut_link(self) -> float:
+        """Cut the cluster link before both nodes get traffic; return the time."""
+        self._cut_replication(*self._network.nodes)
+        self._network.is_link_up = False
+        return self._network.scheduler.now
 
     def _heal(self) -> Steps:
         self._network.trace("* the network is repaired")
@@ -220,5 +244,6 @@ FAULTS: Final[dict[str, Callable[[Faults], Steps]]] = {
         *(Faults.worker, Faults.helper, Faults.crash, Faults.move, Faults.bounce, Faults.kill),
         *(Faults.drain, Faults.reboot, Faults.wipe, Faults.restore, Faults.clock),
         *(Faults.link, Faults.isolate, Faults.unplug, Faults.split),
+        *(Faults.stranded, Faults.flap),
     )
 }

@@ -5,6 +5,9 @@ from __future__ import annotations
 import pytest
 
 from proxy.core.cseq import read_cseq_shift
+from proxy.dialog.deadlines import OPTIONS_PING
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.layout import ANSWER_INFERRED
 from proxy.dialog.observations import Observation, apply_or_defer_observation
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.record import dialog_key
@@ -328,6 +331,62 @@ def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: N
     (ping,) = requests(node.advance(0), "OPTIONS")
     assert (ping.to, ping.message.cseq) == (invite.to, invite.message.cseq + 1)
     assert summary(node.follow_up(answer, "INVITE")) == [f"INVITE {NORTH}"]
+
+
+@pytest.mark.parametrize(("state", "early"), [(PEERS_AWAITED, []), (PEERS_IN_SYNC, ["404"])])
+def test_bye_of_an_unknown_hidden_call_waits_for_the_record(node: Node, state, early) -> None:
+    (answer,) = responses(node.answer(node.dial("bob", Hide="1"), 200))
+    record = forget_call(node)
+    node.cluster.set_peer_state(state)
+    assert summary(node.follow_up(answer, "BYE")) == early
+    node.takeover.store.commit_record(node.key, 0, record)
+    assert summary(node.follow_up(answer, "BYE")) == [f"BYE {BOB}"]
+
+
+# -- A call that has changed on the peer ----------------------------------------------------------
+
+
+def test_reinvite_shows_that_a_ringing_call_was_answered(node: Node) -> None:
+    (ringing,) = responses(node.answer(node.dial("bob"), 180))
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    (hold,) = requests(node.follow_up(ringing, "INVITE"))
+    node.answer(hold, 200)
+    assert node.record.flags & ANSWER_INFERRED
+    assert node.advance(30) == []
+
+
+def test_answer_of_a_gateway_that_only_the_peer_has_called_is_billed_to_it(node: Node) -> None:
+    north = node.dial("+4930")
+    record = node.dialog.encoded_record
+    (south,) = requests(node.answer(north, 503))
+    forget_call(node)
+    node.takeover.store.commit_record(node.key, 0, record)
+    assert summary(node.answer(south, 200)) == ["200"]
+    assert [node.dialog.extension(each) for each in (b"gateways", b"number")] == [
+        b"north south",
+        south.message.request_uri[4:].partition(b"@")[0],
+    ]
+
+
+@pytest.mark.parametrize(("callers_status", "is_live"), [(200, True), (481, False)])
+def test_call_that_the_peer_may_have_transferred_needs_two_481(node: Node, callers_status, is_live):
+    (answer,) = responses(node.answer(node.dial("bob"), 200))
+    node.follow_up(answer, "ACK")
+    calls = node.takeover.calls
+    calls.stores_sdp = True
+    node.dialog.edit_record(ping_both_parties_now)
+    node.advance(30)
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    InDialogSender(node.world.worker, calls.tracker).run_due_actions(node.key)
+    for ping in node.advance(0):
+        node.answer(ping, 481 if ping.to.host.decode() == BOB else callers_status)
+    assert node.dialog.is_live == is_live
+
+
+def ping_both_parties_now(record: DialogRecord) -> bool:
+    record.flags |= OPTIONS_PING
+    record.next_check_at = 1
+    return True
 
 
 # -- Limits ---------------------------------------------------------------------------------------
