@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 from pathlib import Path
 
-HERE = Path(__file__).parent
+LOADTESTS_DIR = Path(__file__).parent
 
 
 def module_summary(path: Path) -> str:
@@ -15,9 +15,11 @@ def module_summary(path: Path) -> str:
 
 if __name__ == "__main__":
     for folder in ("speed", "reliability"):
-        first, *commands = sorted((HERE / folder).glob("*.py"))
+        first, *commands = sorted((LOADTESTS_DIR / folder).glob("*.py"))
         print(f"\n{module_summary(first)}\n")
         modules = {path.stem: path for path in commands}
-        modules |= {path.parent.name: path for path in (HERE / folder).glob("*/__main__.py")}
+        modules |= {
+            path.parent.name: path for path in (LOADTESTS_DIR / folder).glob("*/__main__.py")
+        }
         for name, path in sorted(modules.items()):
             print(f"python -m loadtests.{f'{folder}.{name}':29} {module_summary(path)}")

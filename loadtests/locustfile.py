@@ -61,7 +61,7 @@ class MorningStorm(SipUser):
 
     @task
     @on_phone_loop
-    async def power_up(self) -> None:
+    async def reboot_and_register(self) -> None:
         await asyncio.sleep(
             STORM_INTERVAL_S - time.time() % STORM_INTERVAL_S + random.uniform(0, 0.2)
         )
@@ -83,10 +83,10 @@ class CallMix(SipUser):
         self.callable_users[self.name] = self
 
     @on_phone_loop
-    async def call_random_user(self, call: Callable[..., Coroutine[Any, Any, None]], *how: object):
+    async def call_random_user(self, call: Callable[..., Coroutine[Any, Any, None]], *args: object):
         """Call a random other phone, if any, and finish the call even if Locust stops this user."""
         if others := [user for user in self.callable_users if user != self.name]:
-            await asyncio.shield(call(random.choice(others), *how))
+            await asyncio.shield(call(random.choice(others), *args))
 
     @task(6)
     def talk(self) -> None:
@@ -146,13 +146,13 @@ def _record_timeline(environment: object, **_: object) -> None:
     path = getattr(environment.parsed_options, "picture", "")
     if not path:
         return
-    course, began = Timeline(), time.monotonic()
+    timeline, began = Timeline(), time.monotonic()
 
     @environment.events.request.add_listener
     def note(response_time: float, exception: object, **_: object) -> None:
-        course.record_operation(time.monotonic() - began, response_time, exception is not None)
+        timeline.record_operation(time.monotonic() - began, response_time, exception is not None)
 
     @environment.events.quitting.add_listener
     def finish(**_: object) -> None:
-        course.finish_current_second()
-        draw_timeline(course, Path(path), f"{environment.parsed_options.num_users} telephones")
+        timeline.finish_current_second()
+        draw_timeline(timeline, Path(path), f"{environment.parsed_options.num_users} telephones")

@@ -13,7 +13,7 @@ import sipherd
 
 MISSED = "http://127.0.0.1:8080/missed"
 RING_SECONDS = 45  # includes the time an app needs to react to a push
-NOBODY_THERE = {404, 408, 480}
+UNREACHABLE = {404, 408, 480}
 
 
 @sipherd.on_request("REGISTER")
@@ -35,7 +35,7 @@ async def route_to_phones(request: sipherd.Request) -> None:
     if not request.is_same_domain:
         request.remove_auto_answer()
     result = await request.relay(request.lookup(), timeout=RING_SECONDS)
-    if (await request.follow_redirect(result)).status not in NOBODY_THERE:
+    if (await request.follow_redirect(result)).status not in UNREACHABLE:
         return
     missed = {
         "method": request.method,

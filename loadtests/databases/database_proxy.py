@@ -22,7 +22,7 @@ from loadtests.machine.ports import free_port
 COM_QUERY = 3  # COM_QUERY, the first byte of a statement
 HEADER_BYTES = 4  # packet header: length and sequence number
 START_TIMEOUT_S = 10.0
-CUT_POLL_INTERVAL_S = 0.05
+LINK_DOWN_POLL_INTERVAL_S = 0.05
 
 
 @dataclass
@@ -67,15 +67,15 @@ class DatabaseProxy:
     ) -> None:
         """Proxy one connection until either side closes it or it times out."""
         try:
-            await self.wait_while_cut()
-            server, on = await asyncio.open_connection("127.0.0.1", self.server_port)
+            await self.wait_while_link_down()
+            server, server_writer = await asyncio.open_connection("127.0.0.1", self.server_port)
         except ConnectionError:
             client_writer.close()
             return
         try:
-            await self.forward_both_ways(client_reader, on, server, client_writer)
+            await self.forward_both_ways(client_reader, server_writer, server, client_writer)
         finally:
-            on.close()
+            server_writer.close()
             client_writer.close()
 
     async def forward_both_ways(
@@ -86,31 +86,33 @@ class DatabaseProxy:
         client_writer: asyncio.StreamWriter,
     ) -> None:
         """Forward data in both directions until one side closes or the idle timeout expires."""
-        used = [asyncio.get_running_loop().time()]
-        ways = [
-            asyncio.create_task(self.forward_queries(client, server_writer, client_writer, used)),
-            asyncio.create_task(self.forward_results(server, client_writer, used)),
-            asyncio.create_task(self.wait_for_idle_timeout(used)),
+        last_used_at = [asyncio.get_running_loop().time()]
+        directions = [
+            asyncio.create_task(
+                self.forward_queries(client, server_writer, client_writer, last_used_at)
+            ),
+            asyncio.create_task(self.forward_results(server, client_writer, last_used_at)),
+            asyncio.create_task(self.wait_for_idle_timeout(last_used_at)),
         ]
         try:
-            await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait(directions, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for way in ways:
-                way.cancel()
-            await asyncio.gather(*ways, return_exceptions=True)
+            for task in directions:
+                task.cancel()
+            await asyncio.gather(*directions, return_exceptions=True)
 
     async def forward_queries(
         self,
         client: asyncio.StreamReader,
-        on: asyncio.StreamWriter,
-        back: asyncio.StreamWriter,
-        used: list[float],
+        server_writer: asyncio.StreamWriter,
+        client_writer: asyncio.StreamWriter,
+        last_used_at: list[float],
     ) -> None:
         """Forward client packets to the server, except statements that get an injected error."""
         while True:
             number, payload = await read_mysql_packet(client)
-            await self.wait_while_cut()
-            used[0] = asyncio.get_running_loop().time()
+            await self.wait_while_link_down()
+            last_used_at[0] = asyncio.get_running_loop().time()
             if number == 0 and payload[:1] == bytes((COM_QUERY,)):
                 for word, other in self.substitutions.items():
                     payload = payload.replace(word, other)
@@ -118,32 +120,35 @@ class DatabaseProxy:
                 self.recent_statements.append(statement)
                 answer = self.find_injected_error(statement)
                 if answer is not None:
-                    back.write(build_mysql_packet(1, build_mysql_error_payload(answer)))
+                    client_writer.write(build_mysql_packet(1, build_mysql_error_payload(answer)))
                     continue
-            on.write(build_mysql_packet(number, payload))
-            await on.drain()
+            server_writer.write(build_mysql_packet(number, payload))
+            await server_writer.drain()
 
     async def forward_results(
-        self, server: asyncio.StreamReader, back: asyncio.StreamWriter, used: list[float]
+        self,
+        server: asyncio.StreamReader,
+        client_writer: asyncio.StreamWriter,
+        last_used_at: list[float],
     ) -> None:
         """Forward server data to the client, replacing the version in the greeting if set."""
         number, greeting = await read_mysql_packet(server)
         if self.version:
             _, _, rest = greeting[1:].partition(b"\0")
             greeting = greeting[:1] + self.version.encode() + b"\0" + rest
-        back.write(build_mysql_packet(number, greeting))
+        client_writer.write(build_mysql_packet(number, greeting))
         while data := await server.read(1 << 16):
-            await self.wait_while_cut()
-            used[0] = asyncio.get_running_loop().time()
-            back.write(data)
-            await back.drain()
+            await self.wait_while_link_down()
+            last_used_at[0] = asyncio.get_running_loop().time()
+            client_writer.write(data)
+            await client_writer.drain()
 
     async def close_connections(self) -> None:
         """Close all open connections."""
         ended = dict(self.open_connections)
-        for task, back in ended.items():
+        for task, client_writer in ended.items():
             task.cancel()
-            back.transport.abort()
+            client_writer.transport.abort()
         await asyncio.gather(*ended, return_exceptions=True)
         await asyncio.sleep(0)  # only now are the sockets closed
 
@@ -154,10 +159,10 @@ class DatabaseProxy:
             asyncio.run_coroutine_threadsafe(self.close_connections(), tasks[0].get_loop()).result()
         return len(tasks)
 
-    async def wait_while_cut(self) -> None:
+    async def wait_while_link_down(self) -> None:
         """Wait while the link is cut. Data is delayed, not lost, as with TCP retransmission."""
         while self.is_cut:
-            await asyncio.sleep(CUT_POLL_INTERVAL_S)
+            await asyncio.sleep(LINK_DOWN_POLL_INTERVAL_S)
 
     async def wait_for_idle_timeout(self, last_used_at: list[float]) -> None:
         """Return once the connection has been idle for `idle_timeout_s`."""
@@ -167,12 +172,12 @@ class DatabaseProxy:
 
     def find_injected_error(self, statement: str) -> InjectedSqlError | None:
         """Return the error to inject for a statement, or None to forward the statement."""
-        for each in self.injected_errors:
-            if each.injection_count < each.max_injections and re.search(
-                each.statement_pattern, statement, re.IGNORECASE
+        for injected_error in self.injected_errors:
+            if injected_error.injection_count < injected_error.max_injections and re.search(
+                injected_error.statement_pattern, statement, re.IGNORECASE
             ):
-                each.injection_count += 1
-                return each
+                injected_error.injection_count += 1
+                return injected_error
         return None
 
 
@@ -182,24 +187,27 @@ class RawTcpProxy(DatabaseProxy):
     async def forward_queries(
         self,
         client: asyncio.StreamReader,
-        on: asyncio.StreamWriter,
-        back: asyncio.StreamWriter,
-        used: list[float],
+        server_writer: asyncio.StreamWriter,
+        client_writer: asyncio.StreamWriter,
+        last_used_at: list[float],
     ) -> None:
-        await self.copy_until_eof(client, on, used)
+        await self.copy_until_eof(client, server_writer, last_used_at)
 
     async def forward_results(
-        self, server: asyncio.StreamReader, back: asyncio.StreamWriter, used: list[float]
+        self,
+        server: asyncio.StreamReader,
+        client_writer: asyncio.StreamWriter,
+        last_used_at: list[float],
     ) -> None:
-        await self.copy_until_eof(server, back, used)
+        await self.copy_until_eof(server, client_writer, last_used_at)
 
     async def copy_until_eof(
-        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, used: list[float]
+        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, last_used_at: list[float]
     ) -> None:
         """Copy one direction of a connection until EOF."""
         while data := await source.read(1 << 16):
-            await self.wait_while_cut()
-            used[0] = asyncio.get_running_loop().time()
+            await self.wait_while_link_down()
+            last_used_at[0] = asyncio.get_running_loop().time()
             sink.write(data)
             await sink.drain()
 

@@ -25,7 +25,7 @@ class MariaDb(SqlServer):
         self.proxy = ExitStack()
         as_root = ["--user=root"] if os.geteuid() == 0 else []
         self.user = as_root
-        made = subprocess.run(
+        result = subprocess.run(
             [
                 "mariadb-install-db",
                 "--no-defaults",
@@ -38,8 +38,8 @@ class MariaDb(SqlServer):
             check=False,
             capture_output=True,
         )
-        if made.returncode:
-            raise RuntimeError(made.stdout[-2_000:] + made.stderr[-2_000:])
+        if result.returncode:
+            raise RuntimeError(result.stdout[-2_000:] + result.stderr[-2_000:])
 
     def start(self) -> None:
         """Start the server and wait until it accepts queries."""

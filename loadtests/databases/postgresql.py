@@ -14,13 +14,13 @@ from loadtests.databases.database_proxy import RawTcpProxy
 from loadtests.databases.sql_server import PASSWORD, USER, SqlServer
 
 DEBIAN_INSTALL_DIR = Path("/usr/lib/postgresql")  # Debian has one directory of binaries per version
-ACCOUNT = "postgres"  # the server refuses to run as root
+OS_ACCOUNT = "postgres"  # the server refuses to run as root
 
 
 def postgresql_binary_path(name: str) -> str:
     """Return the path of a PostgreSQL binary of the newest installed version."""
-    found = sorted(DEBIAN_INSTALL_DIR.glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
-    return str(found[-1]) if found else shutil.which(name) or name
+    paths = sorted(DEBIAN_INSTALL_DIR.glob(f"*/bin/{name}"), key=lambda path: float(path.parts[-3]))
+    return str(paths[-1]) if paths else shutil.which(name) or name
 
 
 class PostgreSql(SqlServer):
@@ -31,17 +31,17 @@ class PostgreSql(SqlServer):
     def __init__(self, folder: Path, *options: str, primary: PostgreSql | None = None) -> None:
         """Initialize an empty server or, with `primary`, a streaming standby of that server."""
         super().__init__(folder, *options)
-        self.data = folder / "data"
+        self.data_dir = folder / "data"
         self.account: dict[str, Any] = {}
         if os.geteuid() == 0:
-            self.account = {"user": ACCOUNT, "group": ACCOUNT, "extra_groups": []}
-            shutil.chown(folder, ACCOUNT, ACCOUNT)
-        init = ["initdb", "-D", str(self.data), "-U", "postgres", "-A", "trust", "-E", "UTF8"]
+            self.account = {"user": OS_ACCOUNT, "group": OS_ACCOUNT, "extra_groups": []}
+            shutil.chown(folder, OS_ACCOUNT, OS_ACCOUNT)
+        init = ["initdb", "-D", str(self.data_dir), "-U", "postgres", "-A", "trust", "-E", "UTF8"]
         init.append("--locale=C.UTF-8")
         if primary is not None:
             source = ("-h", str(primary.folder), "-p", str(primary.port), "-U", "postgres")
-            init = ["pg_basebackup", "-D", str(self.data), *source, "-R", "-c", "fast"]
-        made = subprocess.run(
+            init = ["pg_basebackup", "-D", str(self.data_dir), *source, "-R", "-c", "fast"]
+        result = subprocess.run(
             [postgresql_binary_path(init[0]), *init[1:], "--no-sync"],
             check=False,
             capture_output=True,
@@ -49,10 +49,10 @@ class PostgreSql(SqlServer):
             cwd="/",
             **self.account,
         )
-        if made.returncode:
-            raise RuntimeError(made.stdout[-2_000:] + made.stderr[-2_000:])
+        if result.returncode:
+            raise RuntimeError(result.stdout[-2_000:] + result.stderr[-2_000:])
         rule = "local all,replication postgres trust\nhost all all 127.0.0.1/32 scram-sha-256\n"
-        (self.data / "pg_hba.conf").write_text(rule)
+        (self.data_dir / "pg_hba.conf").write_text(rule)
 
     def _launch(self, log: IO[bytes]) -> subprocess.Popen[bytes]:
         settings = {
@@ -64,7 +64,7 @@ class PostgreSql(SqlServer):
         }
         words = [word for name, value in settings.items() for word in ("-c", f"{name}={value}")]
         return subprocess.Popen(
-            [postgresql_binary_path("postgres"), "-D", str(self.data), *words, *self.options],
+            [postgresql_binary_path("postgres"), "-D", str(self.data_dir), *words, *self.options],
             stdout=subprocess.DEVNULL,
             stderr=log,
             cwd="/",
@@ -75,8 +75,11 @@ class PostgreSql(SqlServer):
         """Check postmaster.pid as pg_ctl does, ignoring a stale file from a killed server."""
         assert self.process is not None
         with suppress(FileNotFoundError):
-            said = (self.data / "postmaster.pid").read_text().split()
-            return said[:1] == [str(self.process.pid)] and said[-1] in {"ready", "standby"}
+            pid_fields = (self.data_dir / "postmaster.pid").read_text().split()
+            return pid_fields[:1] == [str(self.process.pid)] and pid_fields[-1] in {
+                "ready",
+                "standby",
+            }
         return False
 
     def create_user(self) -> None:
@@ -92,9 +95,9 @@ class PostgreSql(SqlServer):
             # otherwise it could fork a backend that is missing from the list
             super().signal(number)
         others = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        for each in (pid, *map(int, others)):
+        for item in (pid, *map(int, others)):
             with suppress(ProcessLookupError):
-                os.kill(each, number)
+                os.kill(item, number)
         if number == signal.SIGKILL:
             self.process.wait()
 
@@ -147,7 +150,7 @@ class PostgreSql(SqlServer):
         self.process.send_signal(signal.SIGINT)
         self.process.wait()
         standby.sql("SELECT pg_promote()")
-        (self.data / "standby.signal").touch()
+        (self.data_dir / "standby.signal").touch()
         source = f"primary_conninfo=host={standby.folder} port={standby.port} user=postgres"
         self.options = (*self.options, "-c", source)
         self.start()

@@ -66,9 +66,9 @@ def insert_users(database: MariaDb, count: int, name: str = "sipherd") -> None:
     database.sql(f"INSERT INTO {name}.subscriber (username, domain, ha1_sha256) VALUES {rows}")
 
 
-def iter_users_with_ha1(count: int, letters: str = "ub") -> Iterator[tuple[str, str]]:
+def iter_users_with_ha1(count: int, prefixes: str = "ub") -> Iterator[tuple[str, str]]:
     """Yield each username with its SHA-256 HA1."""
-    for letter in letters:
+    for letter in prefixes:
         for number in range(count):
             user = f"{letter}{number}"
             yield user, sha256(f"{user}:{DOMAIN}:{PASSWORD}".encode()).hexdigest()

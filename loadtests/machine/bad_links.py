@@ -44,9 +44,9 @@ PERFECT_LINK: Final = LinkQuality()
 CUT_LINK: Final = LinkQuality(loss_fraction=1.0)
 
 
-def link_address(number: int) -> str:
+def link_address(node_number: int) -> str:
     """Return a node's IP address on the inter-node links."""
-    return f"10.78.0.{number}"
+    return f"10.78.0.{node_number}"
 
 
 class LossyNodeLinks(NamespaceNetwork):
@@ -90,8 +90,8 @@ class LossyNodeLinks(NamespaceNetwork):
     def _open(self, node: int) -> int:
         with self.in_namespace(node):
             device = os.open(Path("/dev/net/tun"), os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-            wish = struct.pack("16sH22x", TUN_DEVICE_NAME.encode(), IFF_TUN | IFF_NO_PI)
-            fcntl.ioctl(device, TUNSETIFF, wish)
+            ifreq = struct.pack("16sH22x", TUN_DEVICE_NAME.encode(), IFF_TUN | IFF_NO_PI)
+            fcntl.ioctl(device, TUNSETIFF, ifreq)
         self.run_ip_command(node, "addr", "add", f"{link_address(node)}/24", "dev", TUN_DEVICE_NAME)
         self.run_ip_command(node, "link", "set", TUN_DEVICE_NAME, "up")
         return device

@@ -76,21 +76,21 @@ class SyscallFaultInjector:
         """Return the environment that enables fault injection in a process and its children."""
         return {"LD_PRELOAD": str(library), "FAILING_CALLS_FILE": str(self.path)}
 
-    def inject(self, call: str, first: int, times: int = 1) -> None:
+    def inject(self, syscall: str, first_occurrence: int, times: int = 1) -> None:
         """Make a system call fail `times` times in the targeted processes.
 
-        `call` names the kind of system call, and `first` is the number of the first invocation that
-        fails.
+        `syscall` names the kind of system call, and `first_occurrence` is the number of the first
+        invocation that fails.
         """
         self.stop()
-        number = list(ERRNO_BY_SYSCALL).index(call) + 1 if call else 0
+        number = list(ERRNO_BY_SYSCALL).index(syscall) + 1 if syscall else 0
         _FAULT_STRUCT.pack_into(
             self._control_mmap,
             _PID_RANGE.size,
             number,
-            first,
+            first_occurrence,
             times,
-            ERRNO_BY_SYSCALL.get(call, 0),
+            ERRNO_BY_SYSCALL.get(syscall, 0),
             0,
         )
         _CALL_COUNTS_STRUCT.pack_into(
@@ -99,9 +99,9 @@ class SyscallFaultInjector:
             *bytes(len(ERRNO_BY_SYSCALL) + 2),
         )
 
-    def target_pids(self, who: PidRange) -> None:
+    def target_pids(self, pid_range: PidRange) -> None:
         """Select the range of PIDs in which calls fail."""
-        _PID_RANGE.pack_into(self._control_mmap, 0, *who)
+        _PID_RANGE.pack_into(self._control_mmap, 0, *pid_range)
 
     def stop(self) -> None:
         """Stop injecting faults."""
@@ -121,10 +121,10 @@ class SyscallFaultInjector:
         return int(_FAULT_STRUCT.unpack_from(self._control_mmap, _PID_RANGE.size)[4])
 
 
-def target_pids(path: str, who: PidRange) -> None:
+def target_pids(path: str, pid_range: PidRange) -> None:
     """Select the range of PIDs to which the faults in a control file apply."""
     file = os.open(path, os.O_RDWR)
     try:
-        os.pwrite(file, _PID_RANGE.pack(*who), 0)
+        os.pwrite(file, _PID_RANGE.pack(*pid_range), 0)
     finally:
         os.close(file)

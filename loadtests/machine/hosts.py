@@ -51,11 +51,17 @@ while :; do sleep 3600 & wait $! || true; done
 class SimulatedHost:
     """A simulated host. Its PID 1 runs the `services` script; killing it ends all processes."""
 
-    def __init__(self, network: NamespaceNetwork, number: int, folder: Path, services: str) -> None:
-        self.network, self.number, self.disk = network, number, folder / f"node{number}"
+    def __init__(
+        self, network: NamespaceNetwork, node_number: int, folder: Path, services: str
+    ) -> None:
+        self.network, self.node_number, self.disk = (
+            network,
+            node_number,
+            folder / f"node{node_number}",
+        )
         self.process: subprocess.Popen[bytes] | None = None
         self.disk.mkdir()
-        names = [f"{node_static_address(each)} node{each}" for each in network.nodes]
+        names = [f"{node_static_address(node)} node{node}" for node in network.nodes]
         (self.disk / "hosts").write_text("\n".join(["127.0.0.1 localhost", *names, ""]))
         (self.disk / "services").write_text(services)
         boot = BOOT_SCRIPT.replace("{folders}", " ".join(PRIVATE_DIRECTORIES))
@@ -67,11 +73,11 @@ class SimulatedHost:
         up.unlink(missing_ok=True)
         spaces = ["--pid", "--mount", "--uts", "--ipc", "--propagation", "private"]
         agents = ROOT / "conf" / "failover" / "ocf"
-        script = ["bash", self.disk / "boot", self.disk, f"node{self.number}", agents]
+        script = ["bash", self.disk / "boot", self.disk, f"node{self.node_number}", agents]
         command = ["unshare", "--fork", "--kill-child", *spaces, *map(str, script)]
         with (self.disk / "console").open("ab") as console:
             self.process = subprocess.Popen(
-                self.network.command_in_namespace(self.number, command),
+                self.network.command_in_namespace(self.node_number, command),
                 stdin=subprocess.DEVNULL,
                 stdout=console,
                 stderr=console,
@@ -95,7 +101,7 @@ class SimulatedHost:
         )
         if check and done.returncode:
             raise ServerFailed(
-                f"node{self.number}: {' '.join(words)}: {done.stderr or done.stdout}"
+                f"node{self.node_number}: {' '.join(words)}: {done.stderr or done.stdout}"
             )
         return done.stdout
 
@@ -108,10 +114,12 @@ class SimulatedHost:
 
     def set_link_state(self, state: str) -> None:
         """Set the host's network link "up" or "down"."""
-        self.network.run_ip_command(PHONES_NAMESPACE, "link", "set", f"node{self.number}", state)
+        self.network.run_ip_command(
+            PHONES_NAMESPACE, "link", "set", f"node{self.node_number}", state
+        )
 
     def isolate(self, is_cut: bool) -> None:
         """Isolate the host from the other nodes only, or undo that."""
         state = "on" if is_cut else "off"
-        bridge = ["bridge", "link", "set", "dev", f"node{self.number}", "isolated", state]
+        bridge = ["bridge", "link", "set", "dev", f"node{self.node_number}", "isolated", state]
         subprocess.run(self.network.command_in_namespace(PHONES_NAMESPACE, bridge), check=True)

@@ -30,9 +30,9 @@ class NamespacesNotPermitted(Exception):
     """The process may not create network namespaces; the message gives the reason."""
 
 
-def node_static_address(number: int) -> str:
+def node_static_address(node_number: int) -> str:
     """Return the static IP address of a node."""
-    return f"10.77.0.{100 + number}"
+    return f"10.77.0.{100 + node_number}"
 
 
 class NamespaceNetwork:
@@ -41,7 +41,7 @@ class NamespaceNetwork:
     def __init__(self, nodes: int = 2) -> None:
         self.prefix = f"sipherd{os.getpid()}"
         self.nodes = range(1, nodes + 1)
-        self.holder = 0  # the node that holds the virtual IP
+        self.virtual_ip_holder = 0  # the node that holds the virtual IP
 
     def namespace_name(self, namespace: int | str) -> str:
         """Return the namespace name of a node or of the phones."""
@@ -66,9 +66,9 @@ class NamespaceNetwork:
         self._remove()
 
     def _build(self) -> None:
-        for who in (PHONES_NAMESPACE, *self.nodes):
-            run_ip_command("netns", "add", self.namespace_name(who))
-            self.run_ip_command(who, "link", "set", "lo", "up")
+        for namespace in (PHONES_NAMESPACE, *self.nodes):
+            run_ip_command("netns", "add", self.namespace_name(namespace))
+            self.run_ip_command(namespace, "link", "set", "lo", "up")
         self.run_ip_command(PHONES_NAMESPACE, "link", "add", "br0", "type", "bridge")
         self.run_ip_command(PHONES_NAMESPACE, "addr", "add", f"{PHONES_IP}/24", "dev", "br0")
         self.run_ip_command(PHONES_NAMESPACE, "link", "set", "br0", "up")
@@ -83,9 +83,9 @@ class NamespaceNetwork:
             self.run_ip_command(node, "link", "set", "eth0", "up")
 
     def _remove(self) -> None:
-        for who in (PHONES_NAMESPACE, *self.nodes):
+        for namespace in (PHONES_NAMESPACE, *self.nodes):
             with suppress(subprocess.CalledProcessError, FileNotFoundError):
-                run_ip_command("netns", "del", self.namespace_name(who))
+                run_ip_command("netns", "del", self.namespace_name(namespace))
 
     def run_ip_command(self, namespace: int | str, *words: str) -> None:
         """Run `ip` in a namespace."""
@@ -97,19 +97,21 @@ class NamespaceNetwork:
 
     def move_virtual_ip(self, node: int) -> None:
         """Move the virtual IP to a node and flush the phones' ARP entry."""
-        if self.holder:
-            self.run_ip_command(self.holder, "addr", "del", f"{VIRTUAL_IP}/24", "dev", "eth0")
+        if self.virtual_ip_holder:
+            self.run_ip_command(
+                self.virtual_ip_holder, "addr", "del", f"{VIRTUAL_IP}/24", "dev", "eth0"
+            )
         self.run_ip_command(node, "addr", "add", f"{VIRTUAL_IP}/24", "dev", "eth0")
         # same effect as the gratuitous ARP of a real failover
         self.run_ip_command(PHONES_NAMESPACE, "neigh", "flush", "to", VIRTUAL_IP)
-        self.holder = node
+        self.virtual_ip_holder = node
 
     @contextmanager
     def in_namespace(self, namespace: int | str) -> Iterator[None]:
         """Switch this thread to a namespace, so that the sockets it opens belong there."""
         with Path("/proc/thread-self/ns/net").open("rb") as before:
-            with (NETNS_DIRECTORY / self.namespace_name(namespace)).open("rb") as there:
-                enter_namespace(there.fileno())
+            with (NETNS_DIRECTORY / self.namespace_name(namespace)).open("rb") as target:
+                enter_namespace(target.fileno())
             try:
                 yield
             finally:

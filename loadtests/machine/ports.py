@@ -28,14 +28,14 @@ def _is_free(port: int) -> bool:
     return True
 
 
-def free_port(run: int = 1) -> int:
-    """Return the first of `run` consecutive free ports that were not allocated recently."""
+def free_port(count: int = 1) -> int:
+    """Return the first of `count` consecutive free ports that were not allocated recently."""
     while True:
         for _ in itertools.repeat(None, 5_000):
-            port = random.randrange(FIRST, LAST - run + 2)
-            wanted = range(port, port + run)
-            if _allocated_ports.keys().isdisjoint(wanted) and all(_is_free(p) for p in wanted):
-                _allocated_ports.update(dict.fromkeys(wanted))
+            port = random.randrange(FIRST, LAST - count + 2)
+            expected = range(port, port + count)
+            if _allocated_ports.keys().isdisjoint(expected) and all(_is_free(p) for p in expected):
+                _allocated_ports.update(dict.fromkeys(expected))
                 return port
         if not _allocated_ports:
             raise RuntimeError(f"no free port between {FIRST} and {LAST}")
@@ -44,9 +44,9 @@ def free_port(run: int = 1) -> int:
             del _allocated_ports[port]
 
 
-def unique_loopback_address(number: int) -> str:
+def unique_loopback_address(index: int) -> str:
     """Return a loopback address unique to this run, provided its port range is unique."""
-    return f"127.{number}.{FIRST >> 8}.{FIRST & 0xFF}"
+    return f"127.{index}.{FIRST >> 8}.{FIRST & 0xFF}"
 
 
 def release_port(port: int) -> None:

@@ -114,12 +114,12 @@ def is_process_alive(pid: int) -> bool:
     return bool(stat) and stat[0] not in "ZX"
 
 
-def signal_tree(pid: int, number: int) -> list[int]:
+def signal_tree(pid: int, signal_number: int) -> list[int]:
     """Send a signal to `pid` and then to its descendants, and return their PIDs."""
     members = process_tree_pids(pid)
     for member in members:
         with suppress(ProcessLookupError):
-            os.kill(member, number)
+            os.kill(member, signal_number)
     return members
 
 

@@ -34,7 +34,7 @@ class Party:
     @property
     def chain_pem(self) -> bytes:
         chain = (self.certificate, *self.intermediates)
-        return b"".join(each.public_bytes(Encoding.PEM) for each in chain)
+        return b"".join(item.public_bytes(Encoding.PEM) for item in chain)
 
     @property
     def key_pem(self) -> bytes:
@@ -77,7 +77,7 @@ def issue(
     """Issue a certificate that is valid between `days` from now; self-signed without `issuer`."""
     key = ec.generate_private_key(curve or ec.SECP256R1())
     subject = x509.Name.from_rfc4514_string(f"CN={name},O=Example,C=US")
-    start, end = (datetime.now(UTC) + timedelta(days=each) for each in days)
+    start, end = (datetime.now(UTC) + timedelta(days=day) for day in days)
     issuer_name = issuer.certificate.subject if issuer else subject
     serial = x509.random_serial_number()
     builder = x509.CertificateBuilder(issuer_name, subject, key.public_key(), serial, start, end)
@@ -110,10 +110,10 @@ def revocation_list(
     builder = x509.CertificateRevocationListBuilder(
         current, now - timedelta(days=9), now + timedelta(days=days)
     )
-    for each in revoked:
-        entry = x509.RevokedCertificateBuilder(each.certificate.serial_number, now)
-        if each.certificate.issuer != current:
-            current = each.certificate.issuer
+    for party in revoked:
+        entry = x509.RevokedCertificateBuilder(party.certificate.serial_number, now)
+        if party.certificate.issuer != current:
+            current = party.certificate.issuer
             entry = entry.add_extension(x509.CertificateIssuer([x509.DirectoryName(current)]), True)
         builder = builder.add_revoked_certificate(entry.build())
     return builder.sign(issuer.key, hashes.SHA256()).public_bytes(encoding)

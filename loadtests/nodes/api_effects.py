@@ -147,18 +147,18 @@ class ApiEffectsScenario:
         self._expect("404", self._call, "alice")
         self._expect("404", self._call, DID)
 
-    def _expect(self, wanted: object, probe: Callable[..., object], *values: str) -> None:
+    def _expect(self, expected: object, probe: Callable[..., object], *values: str) -> None:
         started = time.monotonic()
         first, *peers = self.nodes
         found = probe(first, *values)
-        assert found == wanted, (probe.__name__, values, found, wanted)
+        assert found == expected, (probe.__name__, values, found, expected)
         for peer in peers:
-            has_effect = lambda: probe(peer, *values) == wanted  # noqa: B023, E731
+            has_effect = lambda: probe(peer, *values) == expected  # noqa: B023, E731
             assert wait_until(has_effect, WAIT_TIMEOUT_S, 0.25), (
                 peer,
                 probe.__name__,
                 values,
-                wanted,
+                expected,
             )
             self.peer_delays.append(time.monotonic() - started)
 

@@ -57,15 +57,19 @@ def build_clock_shift_library(folder: Path) -> Path:
 class FaultInjectionNode(Sipherd):
     """A sipherd cluster node in its own network namespace."""
 
-    def __init__(self, links: LossyNodeLinks, folder: Path, number: int, shim: Path) -> None:
+    def __init__(
+        self, links: LossyNodeLinks, folder: Path, number: int, clock_shift_library: Path
+    ) -> None:
         folder.mkdir()
         super().__init__(folder, port=5060)
-        self.links, self.number, self.shim = links, number, shim
+        self.links, self.number, self.clock_shift_library = links, number, clock_shift_library
         self.host = node_static_address(number)
         self.clock = folder / "clock"
         self.shift_clock(0)
 
-    def configure(self, keys: dict[int, tuple[str, str]], capacity: int, more: str) -> None:
+    def configure(
+        self, keys: dict[int, tuple[str, str]], capacity: int, extra_settings: str
+    ) -> None:
         """Write the configuration; `keys` maps each node to its public and secret key."""
         secret = self.directory / "cluster.key"
         secret.write_text(keys[self.number][1])
@@ -81,12 +85,12 @@ class FaultInjectionNode(Sipherd):
             peers=", ".join(f'{n} = "tcp://{link_address(n)}:{CLUSTER_PORT}"' for n in others),
             keys=", ".join(f'{n} = "{keys[n][0]}"' for n in others),
             seed=str(self.number == 1).lower(),
-            more=more,
+            more=extra_settings,
         )
         self.config_path.write_text(settings)
 
     def command(self) -> list[str]:
-        clock = [f"LD_PRELOAD={self.shim}", f"CLOCK_SHIFT_FILE={self.clock}"]
+        clock = [f"LD_PRELOAD={self.clock_shift_library}", f"CLOCK_SHIFT_FILE={self.clock}"]
         return self.links.command_in_namespace(self.number, ["env", *clock, *super().command()])
 
     def wait_ready(self, deadline: float) -> None:
@@ -151,12 +155,14 @@ def make_nodes(
     links: LossyNodeLinks, folder: Path, capacity: int = 10_000, more: str = ""
 ) -> list[FaultInjectionNode]:
     """Create and configure all nodes without starting them."""
-    shim = build_clock_shift_library(folder)
+    clock_shift_library = build_clock_shift_library(folder)
     keys = {}
     for number in links.nodes:
         public, secret = zmq.curve_keypair()
         keys[number] = (public.decode(), secret.decode())
-    nodes = [FaultInjectionNode(links, folder / f"node-{n}", n, shim) for n in links.nodes]
+    nodes = [
+        FaultInjectionNode(links, folder / f"node-{n}", n, clock_shift_library) for n in links.nodes
+    ]
     for node in nodes:
         node.configure(keys, capacity, more)
     return nodes
@@ -165,7 +171,7 @@ def make_nodes(
 def are_nodes_in_sync(nodes: list[FaultInjectionNode]) -> bool:
     """Return True if all nodes report that they are synced and have the same digest."""
     found = [node.cluster_status() for node in nodes]
-    return all(each.get("synced") for each in found) and len({s["digest"] for s in found}) == 1
+    return all(item.get("synced") for item in found) and len({s["digest"] for s in found}) == 1
 
 
 def wait_for_convergence(nodes: list[FaultInjectionNode], timeout_s: float = 30.0) -> None:

@@ -33,11 +33,11 @@ class ClusterFaultScenario:
     phones_stop_early: bool = False  # phones stop sending for good before the fault ends
 
 
-def make_packet_loss_fault(share: float, delay_ms: float = 0.0) -> Fault:
+def make_packet_loss_fault(loss_fraction: float, delay_ms: float = 0.0) -> Fault:
     """Return a fault in which all links lose this fraction of their packets."""
 
     def fault(links: LossyNodeLinks, _nodes: list[FaultInjectionNode], seconds: float) -> None:
-        links.set_quality_of_all_links(LinkQuality(share, delay_ms))
+        links.set_quality_of_all_links(LinkQuality(loss_fraction, delay_ms))
         time.sleep(seconds)
         links.set_quality_of_all_links(PERFECT_LINK)
 
@@ -193,8 +193,8 @@ def inject_mixed_faults(
         links.set_quality_of_all_links(
             LinkQuality(chance.choice((0.0, 0.1, 0.3)), chance.choice((0.0, 20.0)))
         )
-        one, other = chance.sample([node.number for node in nodes], 2)
-        links.set_one_way_quality(one, other, CUT_LINK)
+        first, other = chance.sample([node.number for node in nodes], 2)
+        links.set_one_way_quality(first, other, CUT_LINK)
         node = chance.choice(nodes)
         kind = chance.choice(("clusterer", "udp worker", "frozen"))
         if kind == "frozen":

@@ -52,25 +52,25 @@ class PhonePair:
 
     def send_request(self, text: str, timeout_s: float = TIMEOUT_S) -> Packet | None:
         """Retransmit a request until its final response arrives; return None on timeout."""
-        asked = Packet(text.encode())
+        request = Packet(text.encode())
         deadline = time.monotonic() + timeout_s
         while time.monotonic() < deadline:
             self.caller.send(text)
             again_at = time.monotonic() + RETRANSMIT_S
             while (left := again_at - time.monotonic()) > 0:
-                for packet in self._received(left):
-                    if packet.status >= 200 and packet.get("cseq") == asked.get("cseq"):
+                for packet in self._receive_for_caller(left):
+                    if packet.status >= 200 and packet.get("cseq") == request.get("cseq"):
                         return packet
         return None
 
-    def _received(self, wait_s: float) -> list[Packet]:
+    def _receive_for_caller(self, wait_s: float) -> list[Packet]:
         """Return the caller's incoming messages, and respond at once to the callee's."""
         ready = select.select([self.caller.sock, self.callee.sock], [], [], wait_s)[0]
         if self.callee.sock in ready:
-            self._answer(Packet(self.callee.sock.recv(65_536)))
+            self._respond_as_callee(Packet(self.callee.sock.recv(65_536)))
         return [Packet(self.caller.sock.recv(65_536))] if self.caller.sock in ready else []
 
-    def _answer(self, packet: Packet) -> None:
+    def _respond_as_callee(self, packet: Packet) -> None:
         if packet.status or packet.method == "ACK":
             return
         if packet.method == "INVITE":
@@ -84,7 +84,7 @@ class PhonePair:
         contact = f"Contact: <sip:{user}@{self.callee.address}>\r\nExpires: {expires}\r\n"
         call = (f"register-{user}", next(_unique_ids))
         text = build_request(self.caller, "REGISTER", f"sip:{DOMAIN}", *call, *names, contact)
-        status = self._status(text)
+        status = self._send_and_get_status(text)
         if status != 200:
             self.registered.pop(user, None)  # state unknown
         else:
@@ -93,9 +93,9 @@ class PhonePair:
 
     def send_options(self) -> int:
         """Send OPTIONS to the server and return the response status, or 0 on timeout."""
-        return self._status(self.caller.request("OPTIONS"))
+        return self._send_and_get_status(self.caller.request("OPTIONS"))
 
-    def _status(self, text: str) -> int:
+    def _send_and_get_status(self, text: str) -> int:
         answer = self.send_request(text)
         return answer.status if answer else 0
 
@@ -110,7 +110,7 @@ class PhonePair:
             return final.status, 0
         dialog = Dialog.for_caller(invite, final)
         self.caller.send(dialog.request(self.caller, "ACK"))
-        return 200, self._status(dialog.request(self.caller, "BYE", dialog.cseq + 1))
+        return 200, self._send_and_get_status(dialog.request(self.caller, "BYE", dialog.cseq + 1))
 
 
 # -- the run --------------------------------------------------------------------------------------
@@ -162,13 +162,13 @@ class FaultBench:
     """A test bench that runs fault scenarios and reuses the server while it stays healthy."""
 
     def __init__(
-        self, faults: SyscallFaultInjector, starter: ForkServerClient, folder: Path
+        self, faults: SyscallFaultInjector, fork_server: ForkServerClient, folder: Path
     ) -> None:
-        self.faults, self._fork_server, self._folder = faults, starter, folder
+        self.faults, self._fork_server, self._folder = faults, fork_server, folder
         self.port = free_port()
         self.server: WarmSipherd | None = None
         self.phone_pair = PhonePair(("127.0.0.1", self.port))
-        self.stored = False
+        self.uses_database = False
         self._crash_count = 0
         self._log_offset = 0
         self._server_count = 0
@@ -190,7 +190,7 @@ class FaultBench:
         self.server = WarmSipherd(self._fork_server, folder, settings, self.port)
         if old_runtime_dir is not None:
             shutil.copytree(old_runtime_dir, self.server.runtime_dir, dirs_exist_ok=True)
-        self.stored, self._crash_count, self._log_offset = uses_database, 0, 0
+        self.uses_database, self._crash_count, self._log_offset = uses_database, 0, 0
         self.phone_pair.registered = (
             dict.fromkeys(INITIAL_USERS, True) if old_runtime_dir is not None else {}
         )
@@ -200,7 +200,7 @@ class FaultBench:
         """Return a running server with some registered users, starting one if needed."""
         if (
             self.server is not None
-            and self.stored == uses_database
+            and self.uses_database == uses_database
             and self._crash_count <= MAX_CRASHES
         ):
             return self.server
@@ -269,10 +269,10 @@ class FaultBench:
     def are_expected_processes(self, titles: set[str]) -> bool:
         """Return True if these titles are exactly those of the expected child processes."""
         others = {title for title in titles if not title.startswith("udp worker")}
-        wanted = {"timekeeper", "control", "notifier", "tracer"} | (
-            {"storage"} if self.stored else set()
+        expected = {"timekeeper", "control", "notifier", "tracer"} | (
+            {"storage"} if self.uses_database else set()
         )
-        return others == wanted and len(titles - others) == WORKERS
+        return others == expected and len(titles - others) == WORKERS
 
     def has_all_processes(self) -> bool:
         """Return True if exactly the expected children run and the control process responds."""
@@ -290,7 +290,7 @@ class FaultBench:
     def check_recovery(self, outcome: FaultOutcome) -> None:
         """Check that the server has recovered from a fault, and record problems in `outcome`."""
         text = self.log_since_mark()
-        deaths = len(_CRASH_LINE.findall(text))
+        crashes = len(_CRASH_LINE.findall(text))
         if has_traceback(text):
             outcome.problems.append("the log has a traceback")
         if self.current_server.has_ended():
@@ -299,12 +299,12 @@ class FaultBench:
             )
         else:
             outcome.problems += self._service_problems()
-            deaths = len(_CRASH_LINE.findall(self.log_since_mark()))
+            crashes = len(_CRASH_LINE.findall(self.log_since_mark()))
         # Log messages are rate-limited per cause, so an earlier line also counts.
         if outcome.refused and not _PROBLEM_LINE.search(self.current_server.log):
             outcome.problems.append("something was not done, and no line says why")
-        outcome.deaths = deaths
-        self._crash_count += deaths
+        outcome.deaths = crashes
+        self._crash_count += crashes
         outcome.log = self.log_since_mark().splitlines()
 
     def _service_problems(self) -> list[str]:
@@ -339,9 +339,9 @@ class FaultBench:
                 return [*problems, "ul_dump is not answered"]
         dump = answer["Domains"][0]["AORs"]
         shown = {row["AOR"].partition("@")[0] for row in dump if row["Contacts"]}
-        for user, there in self.phone_pair.registered.items():
-            if there != (user in shown):
-                problems.append(f"{user}@{DOMAIN} should be {'there' if there else 'gone'}")
+        for user, is_registered in self.phone_pair.registered.items():
+            if is_registered != (user in shown):
+                problems.append(f"{user}@{DOMAIN} should be {'there' if is_registered else 'gone'}")
         return problems
 
     def kill_worker(self) -> int:

@@ -33,10 +33,10 @@ def build_boot_script(binary: Path) -> str:
 def build_keepalived_config(virtual: str = VIRTUAL_IP, router: int = 77) -> str:
     """Return the shipped keepalived configuration with the test's virtual IP and router ID."""
     text = SHIPPED_CONFIG_PATH.read_text()
-    for shipped, here in (
+    for shipped, replacement in (
         ("10.0.0.10", virtual),
         ("virtual_router_id 77", f"virtual_router_id {router}"),
     ):
         assert shipped in text, shipped
-        text = text.replace(shipped, here)
+        text = text.replace(shipped, replacement)
     return text

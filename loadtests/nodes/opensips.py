@@ -28,8 +28,8 @@ class OpenSips(Server):
     @property
     def module_directory(self) -> Path:
         """The directory of the OpenSIPS modules."""
-        for place in MODULE_DIRECTORIES:
-            for folder in sorted(self.program.parent.glob(place)):
+        for candidate in MODULE_DIRECTORIES:
+            for folder in sorted(self.program.parent.glob(candidate)):
                 if next(folder.rglob(MARKER_MODULE), None):
                     return folder.resolve()
         raise ServerFailed(f"no modules were found for {self.program}")

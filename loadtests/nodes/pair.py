@@ -75,6 +75,6 @@ def make_cluster_pair(
         keys[number] = (public.decode(), secret.decode())
     port = free_port(2)
     first, second = (ClusterNode(folder / f"node-{n}", n, capacity) for n in (1, 2))
-    for node, more in zip((first, second), settings, strict=True):
-        node.configure_cluster(capacity, port, keys, more, contents)
+    for node, extra_settings in zip((first, second), settings, strict=True):
+        node.configure_cluster(capacity, port, keys, extra_settings, contents)
     return first, second

@@ -24,7 +24,7 @@ class InstalledVersions:
         root.mkdir()
         for name in ("proxy", "conf"):
             (root / name).symlink_to(ROOT / name)
-        shutil.copytree(ROOT / "workers", root / "workers", ignore=_sources_of_c)
+        shutil.copytree(ROOT / "workers", root / "workers", ignore=_ignore_generated_c_files)
         for module, (old, new) in (edits or {}).items():
             path = root / "workers" / f"{module}.py"
             text = path.read_text()
@@ -50,5 +50,5 @@ class InstalledVersions:
         os.replace(link, self.current)
 
 
-def _sources_of_c(_: str, names: list[str]) -> set[str]:
+def _ignore_generated_c_files(_: str, names: list[str]) -> set[str]:
     return {name for name in names if name.endswith(".c")}

@@ -27,8 +27,8 @@ class Rtpengine:
         self, directory: Path, host: str = HOST, networks: dict[str, str] | None = None
     ) -> None:
         self.host, self.port = host, free_port()
-        named = (f"{name}/{address}" for name, address in (networks or {}).items())
-        self.interfaces = list(named) or [host]
+        interface_specs = (f"{name}/{address}" for name, address in (networks or {}).items())
+        self.interfaces = list(interface_specs) or [host]
         self.recordings = directory / "recordings"
         self.recordings.mkdir(exist_ok=True)
         self.log_path = directory / f"rtpengine-{self.port}.log"
@@ -47,7 +47,7 @@ class Rtpengine:
     def __enter__(self) -> Self:
         command = [
             *("rtpengine", "--config-file=none", "--table=-1", "--foreground", "--log-stderr"),
-            *(f"--interface={each}" for each in self.interfaces),
+            *(f"--interface={interface}" for interface in self.interfaces),
             *(f"--listen-ng={self.address}", "--delete-delay=0"),
             *(f"--recording-dir={self.recordings}", "--recording-method=pcap"),
             *(f"--port-min={RTP_PORTS[0]}", f"--port-max={RTP_PORTS[1]}"),
@@ -70,7 +70,7 @@ class Rtpengine:
         os.waitid(os.P_PID, self.process.pid, os.WSTOPPED)
 
     def ng_command(
-        self, command: str, timeout: float = 5.0, **more: Any
+        self, command: str, timeout: float = 5.0, **options: Any
     ) -> dict[bytes, Any] | None:
         """Send an ng command and return the response, or None if there is none."""
         cookie = f"test{os.getpid()}-{next(_cookies)}".encode()
@@ -78,7 +78,7 @@ class Rtpengine:
             sock.settimeout(timeout)
             sock.connect((self.host, self.port))
             try:
-                sock.send(cookie + b" " + bencode_dumps({"command": command, **more}))
+                sock.send(cookie + b" " + bencode_dumps({"command": command, **options}))
                 found: dict[bytes, Any] = bencode_loads(sock.recv(65_535).partition(b" ")[2])
             except OSError:
                 return None

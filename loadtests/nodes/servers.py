@@ -26,7 +26,7 @@ DOMAIN = "example.com"
 NO_LOAD_SHEDDING = "[overload]\ntarget_ms = 1_000\nstale_ms = 32_000\n"
 DRAIN_S = 1  # do not wait for transactions left over from a run
 RUNNING_LOG_MARKER = " running udp="
-ALL_UP_S = 5.0  # counted from the first worker's response
+ALL_PROCESSES_UP_TIMEOUT_S = 5.0  # counted from the first worker's response
 _ping_ids = itertools.count()
 
 
@@ -117,11 +117,11 @@ class Server:
                 stderr=log,
             )
 
-    def start(self, patience: float = 60.0) -> float:
+    def start(self, timeout_s: float = 60.0) -> float:
         """Start the server, wait until it responds to OPTIONS, and return the seconds taken."""
         began = time.monotonic()
         self.spawn()
-        self.wait_ready(began + patience)
+        self.wait_ready(began + timeout_s)
         return time.monotonic() - began
 
     def wait_ready(self, deadline: float) -> None:
@@ -215,11 +215,11 @@ class Sipherd(Server):
     def command(self) -> list[str]:
         return [sys.executable, "-m", "workers", "run", "-c", str(self.config_path)]
 
-    def start(self, patience: float = 60.0) -> float:
+    def start(self, timeout_s: float = 60.0) -> float:
         """Start the server and also wait until its log reports that all processes are up."""
         before = self.log.count(RUNNING_LOG_MARKER)
-        took = super().start(patience)
-        deadline = time.monotonic() + ALL_UP_S
+        took = super().start(timeout_s)
+        deadline = time.monotonic() + ALL_PROCESSES_UP_TIMEOUT_S
         while self.log.count(RUNNING_LOG_MARKER) == before and time.monotonic() < deadline:
             time.sleep(0.005)
         return took

@@ -12,17 +12,18 @@ from workers.control.client import send_command
 class Node(WarmServer):
     """A sipherd server with `[storage]` settings."""
 
-    def __init__(self, folder: Path, storage: str, more: str = "") -> None:
+    def __init__(self, folder: Path, storage: str, extra_settings: str = "") -> None:
         super().__init__(folder, "")
-        self.configure(storage, more)
+        self.configure(storage, extra_settings)
 
-    def configure(self, storage: str, more: str = "") -> None:
+    def configure(self, storage: str, extra_settings: str = "") -> None:
         self.file.write_text(
             f'[node]\nruntime_dir = "var"\ndomains = ["example.com"]\n'
             f'[listen]\nudp = ["127.0.0.1:{self.port}"]\nreceive_buffer = 1048576\n'
             "[workers]\nudp = 2\ndrain_seconds = 1\ninbox_bytes = 262144\n"
             "[location]\ncapacity = 2000\n"
-            f"[registrar]\nexpires_jitter = 0\n[storage]\n{storage}\n{more}\n{NO_LOAD_SHEDDING}"
+            f"[registrar]\nexpires_jitter = 0\n[storage]\n{storage}\n"
+            f"{extra_settings}\n{NO_LOAD_SHEDDING}"
         )
 
     def count(self, name: str) -> int:

@@ -61,14 +61,14 @@ def main() -> None:
     setproctitle("warm start")
     gc.freeze()
     for line in sys.stdin:
-        asked = json.loads(line)
-        if "ended" in asked:
-            answer = os.waitstatus_to_exitcode(os.waitpid(asked["ended"], 0)[1])
-        elif "load" in asked:
-            import_module(asked["load"])
+        request = json.loads(line)
+        if "ended" in request:
+            answer = os.waitstatus_to_exitcode(os.waitpid(request["ended"], 0)[1])
+        elif "load" in request:
+            import_module(request["load"])
             answer = 0
         elif (answer := os.fork()) == 0:
-            run_in_child(asked)
+            run_in_child(request)
         print(answer, flush=True)
 
 
@@ -78,8 +78,8 @@ def run_in_child(request: dict[str, Any]) -> None:
     try:
         log = os.open(request["log"], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
         nothing = os.open(os.devnull, os.O_RDONLY)
-        for there, here in ((nothing, 0), (log, 1), (log, 2)):
-            os.dup2(there, here)
+        for source_fd, target_fd in ((nothing, 0), (log, 1), (log, 2)):
+            os.dup2(source_fd, target_fd)
         os.closerange(3, max(log, nothing) + 1)
         if request["environment"] is not None:
             os.environ.clear()
@@ -145,10 +145,10 @@ class ForkServerProcess:
                 os.close(self._pidfd)
         return self.returncode
 
-    def send_signal(self, number: int) -> None:
+    def send_signal(self, signal_number: int) -> None:
         """Send a signal to the process if it is still running."""
         if self.poll() is None:
-            os.kill(self.pid, number)
+            os.kill(self.pid, signal_number)
 
     def terminate(self) -> None:
         """Send SIGTERM."""
@@ -176,22 +176,27 @@ class ForkServerClient:
 
     def start(
         self,
-        words: Sequence[str],
+        argv: Sequence[str],
         log: Path,
         environment: Mapping[str, str] | None = None,
-        who: str = "",
+        fault_target: str = "",
     ) -> ForkServerProcess:
         """Start `python WORD…` with output to `log`; by default it inherits the environment."""
-        asked = {"words": [*words], "log": str(log), "environment": environment, "who": who}
-        return ForkServerProcess(self, self.send_request(asked))
+        request = {
+            "words": [*argv],
+            "log": str(log),
+            "environment": environment,
+            "who": fault_target,
+        }
+        return ForkServerProcess(self, self.send_request(request))
 
     def preload_module(self, module: str) -> None:
         """Preload a module that later programs need, such as a database driver."""
         self.send_request({"load": module})
 
-    def send_request(self, asked: Mapping[str, object]) -> int:
+    def send_request(self, request: Mapping[str, object]) -> int:
         """Send a request to the fork server and return its integer result."""
-        self._request_pipe.write(json.dumps(asked).encode() + b"\n")
+        self._request_pipe.write(json.dumps(request).encode() + b"\n")
         self._request_pipe.flush()
         return int(self._response_pipe.readline())
 
@@ -205,9 +210,9 @@ class ForkServerClient:
 @functools.cache
 def shared_fork_server() -> ForkServerClient:
     """Return this process's shared fork server, starting it on first use."""
-    made = ForkServerClient({})
-    atexit.register(made.close)
-    return made
+    client = ForkServerClient({})
+    atexit.register(client.close)
+    return client
 
 
 class WarmServer:
@@ -260,10 +265,10 @@ class WarmServer:
         assert self.process is not None
         return self.process.wait(timeout_s)
 
-    def signal(self, number: int) -> None:
+    def signal(self, signal_number: int) -> None:
         """Send a signal to the supervisor if it is still running."""
         assert self.process is not None
-        self.process.send_signal(number)
+        self.process.send_signal(signal_number)
 
     def stop(self) -> int:
         """Send SIGTERM and return the exit status."""
@@ -310,9 +315,11 @@ class WarmSipherd(Sipherd):
         """The exit status, or None if no exit has been detected yet."""
         return self.forked_process.returncode if self.forked_process else None
 
-    def start_without_waiting(self, who: str = "") -> None:
+    def start_without_waiting(self, fault_target: str = "") -> None:
         """Start the server without waiting for it."""
-        self.forked_process = self._fork_server.start(self.command()[1:], self.log_path, who=who)
+        self.forked_process = self._fork_server.start(
+            self.command()[1:], self.log_path, fault_target=fault_target
+        )
 
     def has_ended(self, timeout_s: float = 0.0) -> bool:
         """Return True if the server has exited or exits within `timeout_s`."""
@@ -331,10 +338,10 @@ class WarmSipherd(Sipherd):
             time.sleep(0.005)
         return True
 
-    def signal(self, number: int) -> None:
+    def signal(self, signal_number: int) -> None:
         """Send a signal to the supervisor."""
         if self.forked_process is not None:
-            self.forked_process.send_signal(number)
+            self.forked_process.send_signal(signal_number)
 
     def terminate_and_wait(self, timeout_s: float = 20.0) -> int:
         """Send SIGTERM and return the exit status; raise ServerFailed on timeout."""

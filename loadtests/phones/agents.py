@@ -109,8 +109,8 @@ class Registrant:
             answer = await self.send_register(expires)
         if answer is None or answer.status != 200:
             self.bound = None
-            what = answer.first if answer else "no answer"
-            self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: {what}")
+            description = answer.first if answer else "no answer"
+            self.counters.failures.append(f"REGISTER {self.call_id} {self.cseq}: {description}")
             return
         listed = any(self.contact in value for value in answer.all("contact"))
         if listed != (expires > 0):
@@ -125,7 +125,7 @@ class Registrant:
         self,
         expires: int,
         timeout_s: float = TRANSACTION_TIMEOUT_S,
-        to: tuple[str, int] | None = None,
+        destination: tuple[str, int] | None = None,
     ) -> Packet | None:
         """Send a REGISTER, again with credentials if challenged; return the final response."""
         address, uri = f"<sip:{self.user}@{self.domain}>", f"sip:{self.domain}"
@@ -137,7 +137,7 @@ class Registrant:
             inquiry = UacTransaction(
                 self.phone_socket,
                 build_request(self.phone_socket, "REGISTER", uri, *call, extra),
-                to,
+                destination,
             )
             answer = await inquiry.send_and_await_final(timeout_s)
             self.counters.repeated += inquiry.repeated
@@ -234,8 +234,8 @@ class Callee:
                     self.phone_socket.send(final)
         self.counters.failures.append(f"callee {call.id}: no ACK for {status}")
 
-    def spawn_task(self, what: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.ensure_future(what)
+    def spawn_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.ensure_future(coroutine)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
@@ -262,7 +262,7 @@ class OutgoingCall:
         kind: str,
         counters: TrafficCounters,
         rng: random.Random,
-        login: Credentials | None = None,
+        credentials: Credentials | None = None,
         domain: str = DOMAIN,
     ) -> None:
         self.phone_socket, self.user, self.kind, self.counters, self.rng = (
@@ -272,32 +272,34 @@ class OutgoingCall:
             counters,
             rng,
         )
-        self.login = login or Credentials("caller", "")
+        self.credentials = credentials or Credentials("caller", "")
         self.call_id = f"{kind}-{next(_unique_ids)}@{phone_socket.address}"
         uri, us = (
             f"sip:{user}@{domain}",
-            f"<sip:{self.login.user}@{domain}>;tag=c{next(_unique_ids)}",
+            f"<sip:{self.credentials.user}@{domain}>;tag=c{next(_unique_ids)}",
         )
         self.dialog = Dialog(self.call_id, us, f"<{uri}>", uri)
-        self.in_setup = self.is_over = False
+        self.in_setup = self.has_ended = False
         self.hung_up = asyncio.Event()  # by the remote party
         self.ack = ""
         self.transaction = self.create_invite_transaction()
-        self.repeated = 0  # retransmissions of all requests except the latest INVITE
+        self.earlier_retransmissions = 0  # retransmissions of all requests except the latest INVITE
         phone_socket.handlers_by_call_id[self.call_id] = self.handle
 
     def create_invite_transaction(self) -> UacTransaction:
         """Create the client transaction for the initial INVITE or a re-INVITE."""
-        extra = f"Contact: <sip:{self.login.user}@{self.phone_socket.address}>\r\n"
+        extra = f"Contact: <sip:{self.credentials.user}@{self.phone_socket.address}>\r\n"
         if "tag=" not in self.dialog.to_header:
-            extra += self.login.authorization_header("INVITE", self.dialog.target, self.call_id)
+            extra += self.credentials.authorization_header(
+                "INVITE", self.dialog.target, self.call_id
+            )
         return UacTransaction(
             self.phone_socket, self.dialog.request(self.phone_socket, "INVITE", 0, extra, SDP)
         )
 
     def handle(self, packet: Packet) -> None:
         """Handle a request from the remote party or a retransmitted response."""
-        respond_in_dialog(self.phone_socket, packet, not self.is_over)
+        respond_in_dialog(self.phone_socket, packet, not self.has_ended)
         if packet.method == "BYE" and not packet.status:
             self.hung_up.set()
         elif packet.method == "INVITE" and packet.status >= 200 and self.ack:
@@ -313,13 +315,13 @@ class OutgoingCall:
             await self.place()
         finally:
             self.in_setup = False
-            self.counters.repeated += self.transaction.repeated + self.repeated
+            self.counters.repeated += self.transaction.repeated + self.earlier_retransmissions
             self.counters.calls_with_repetition += self.has_retransmitted
 
     @property
     def has_retransmitted(self) -> bool:
         """Whether any request of the call had to be retransmitted."""
-        return self.transaction.repeated + self.repeated > 0
+        return self.transaction.repeated + self.earlier_retransmissions > 0
 
     async def place(self) -> None:
         """Send the INVITE and continue according to the call's kind."""
@@ -329,17 +331,21 @@ class OutgoingCall:
         await self.await_final_response()
 
     async def next_response(
-        self, wanted: int = 200, patience: float = 2 * TRANSACTION_TIMEOUT_S
+        self, min_status: int = 200, timeout_s: float = 2 * TRANSACTION_TIMEOUT_S
     ) -> Packet | None:
-        """Return the next response with status >= `wanted`, authenticating if challenged."""
-        answer = await self.transaction.next_response(wanted, patience)
-        if answer is not None and self.dialog.cseq == 1 and self.login.store_challenge(answer):
+        """Return the next response with status >= `min_status`, authenticating if challenged."""
+        answer = await self.transaction.next_response(min_status, timeout_s)
+        if (
+            answer is not None
+            and self.dialog.cseq == 1
+            and self.credentials.store_challenge(answer)
+        ):
             self.ack_failure(answer)
-            self.repeated += self.transaction.repeated
+            self.earlier_retransmissions += self.transaction.repeated
             self.dialog.cseq += 1
             self.transaction = self.create_invite_transaction()
             self.transaction.send()
-            answer = await self.transaction.next_response(wanted, patience)
+            answer = await self.transaction.next_response(min_status, timeout_s)
         return answer
 
     async def connect(self, rings: Callable[[], None] = lambda: None) -> int:
@@ -390,7 +396,7 @@ class OutgoingCall:
 
         Any status other than 200 or one of `others` is recorded as a failure.
         """
-        self.is_over = self.is_over or method in ("BYE", "CANCEL")
+        self.has_ended = self.has_ended or method in ("BYE", "CANCEL")
         self.dialog.cseq += method != "CANCEL"
         if method == "INVITE":
             inquiry = self.create_invite_transaction()
@@ -404,7 +410,7 @@ class OutgoingCall:
                 self.phone_socket, self.dialog.request(self.phone_socket, method)
             )
         answer = await inquiry.send_and_await_final()
-        self.repeated += inquiry.repeated
+        self.earlier_retransmissions += inquiry.repeated
         if answer is None or answer.status not in (200, *others):
             self.record_failure(f"{method}: {answer.first if answer else 'no answer'}")
         elif method == "INVITE" and answer.status == 200:

@@ -17,45 +17,47 @@ class Credentials:
     def __init__(self, user: str, password: str) -> None:
         self.user, self.password = user, password
         self.challenge: dict[str, str] = {}
-        self.count = 0
-        self.field = "Authorization"
+        self.nonce_count = 0
+        self.header_name = "Authorization"
 
-    def store_challenge(self, answer: Packet, choice: int = 0) -> bool:
+    def store_challenge(self, response: Packet, choice: int = 0) -> bool:
         """Store a supported challenge from a 401 or 407; return False if there is none."""
-        if answer.status not in (401, 407):
+        if response.status not in (401, 407):
             return False
-        proxy = answer.status == 407
-        self.field = "Proxy-Authorization" if proxy else "Authorization"
+        proxy = response.status == 407
+        self.header_name = "Proxy-Authorization" if proxy else "Authorization"
         known = []
-        for value in answer.all("proxy-authenticate" if proxy else "www-authenticate"):
+        for value in response.all("proxy-authenticate" if proxy else "www-authenticate"):
             scheme, _, rest = value.partition(" ")
             found = {key.lower(): quoted or bare for key, quoted, bare in _PARAMETER.findall(rest)}
             if scheme.lower() == "digest" and found.get("algorithm", "MD5") in HASHES:
                 known.append(found)
         if known:
-            self.challenge, self.count = known[choice % len(known)], 0
+            self.challenge, self.nonce_count = known[choice % len(known)], 0
         return bool(known)
 
     def authorization_header(self, method: str, uri: str, cnonce: str) -> str:
         """Return the authorization header for the next request, or "" before any challenge."""
         if not self.challenge:
             return ""
-        self.count += 1
+        self.nonce_count += 1
         realm, nonce = self.challenge["realm"], self.challenge["nonce"]
         algorithm = self.challenge.get("algorithm", "MD5")
 
         def hashed(*parts: str) -> str:
             return HASHES[algorithm](":".join(parts).encode()).hexdigest()
 
-        secret, what = hashed(self.user, realm, self.password), hashed(method, uri)
-        text = f'{self.field}: Digest username="{self.user}", realm="{realm}", nonce="{nonce}", '
+        secret, ha2 = hashed(self.user, realm, self.password), hashed(method, uri)
+        text = (
+            f'{self.header_name}: Digest username="{self.user}", realm="{realm}", nonce="{nonce}", '
+        )
         text += f'uri="{uri}", algorithm={algorithm}, '
         if "auth" in self.challenge.get("qop", "").replace(" ", "").split(","):
-            count = f"{self.count:08x}"
-            response = hashed(secret, nonce, count, cnonce, "auth", what)
+            count = f"{self.nonce_count:08x}"
+            response = hashed(secret, nonce, count, cnonce, "auth", ha2)
             text += f'qop=auth, nc={count}, cnonce="{cnonce}", '
         else:
-            response = hashed(secret, nonce, what)
+            response = hashed(secret, nonce, ha2)
         if "opaque" in self.challenge:
             text += f'opaque="{self.challenge["opaque"]}", '
         return f'{text}response="{response}"\r\n'

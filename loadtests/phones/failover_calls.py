@@ -49,13 +49,13 @@ class CseqChecker:
 
     def __init__(self) -> None:
         self.last_cseqs: dict[str, int] = {}
-        self.seen: set[tuple[str, str]] = set()
+        self.seen_requests: set[tuple[str, str]] = set()
 
     def check_order(self, packet: Packet, counters: TrafficCounters) -> bool:
         """Return True if a request's CSeq is in order; otherwise record a failure."""
-        if (packet.method, packet.branch) in self.seen:
+        if (packet.method, packet.branch) in self.seen_requests:
             return True  # retransmission from a node that has not seen the response yet
-        self.seen.add((packet.method, packet.branch))
+        self.seen_requests.add((packet.method, packet.branch))
         call, number = packet.get("call-id"), int(packet.get("cseq").split()[0])
         if number < self.last_cseqs.get(call, 0):
             counters.failures.append(

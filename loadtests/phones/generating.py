@@ -12,13 +12,13 @@ from typing import Any
 from loadtests.machine.ports import free_port
 from loadtests.nodes.servers import Server, parse_last_json_line
 
-HERE = Path(__file__).parent
-C_HEADER_FILES = (HERE / "sip_load.h", HERE.parents[1] / "proxy" / "sip" / "hashes.h")
+PHONES_DIR = Path(__file__).parent
+C_HEADER_FILES = (PHONES_DIR / "sip_load.h", PHONES_DIR.parents[1] / "proxy" / "sip" / "hashes.h")
 
 
 def compile_load_generator(name: str = "generator") -> Path:
     """Compile `name`.c, once per version of its source, and return the binary's path."""
-    source = HERE / f"{name}.c"
+    source = PHONES_DIR / f"{name}.c"
     sources = b"".join(path.read_bytes() for path in (source, *C_HEADER_FILES))
     mark = hashlib.sha256(sources).hexdigest()[:16]
     folder = Path(tempfile.gettempdir()) / "sipherd-loadtests"
@@ -72,6 +72,6 @@ def run_load_generator(
         raise RuntimeError(f"generator {mode}: {done.stderr}")
     found: dict[str, Any] = parse_last_json_line(done.stdout)
     if done.returncode and strict:
-        said = server.log[-2_000:]
-        raise RuntimeError(f"{server.name}, {mode}: operations failed: {found}\n{said}")
+        log_tail = server.log[-2_000:]
+        raise RuntimeError(f"{server.name}, {mode}: operations failed: {found}\n{log_tail}")
     return found

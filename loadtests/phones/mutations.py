@@ -224,9 +224,9 @@ class SipMessageFuzzer:
         return data
 
     def change_number(self, data: bytearray) -> bytearray:
-        found = list(re.finditer(rb"\d+", data))
-        if found:
-            start, end = self.rng.choice(found).span()
+        matches = list(re.finditer(rb"\d+", data))
+        if matches:
+            start, end = self.rng.choice(matches).span()
             data[start:end] = self.rng.choice(FUZZ_NUMBERS)
         return data
 

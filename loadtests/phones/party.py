@@ -61,9 +61,9 @@ class SharedUdpTransport:
         self.thread.join()
         self.sock.close()
 
-    def send(self, text: str, way: SendFunction | None = None) -> None:
+    def send(self, text: str, send_function: SendFunction | None = None) -> None:
         with suppress(OSError):
-            (way or self.send_to_peer)(text.encode())
+            (send_function or self.send_to_peer)(text.encode())
 
     def send_reliably(self, name: tuple[str, ...], text: str) -> None:
         """Send a message and retransmit it until its response or ACK arrives."""
@@ -79,8 +79,8 @@ class SharedUdpTransport:
                 self.dispatch(data, lambda answer, to=source: self.sock.sendto(answer, to))
             if time.monotonic() > again:
                 again = time.monotonic() + T1
-                for text, way in list(self.retransmitting.values()):
-                    self.send(text, way)
+                for text, send_function in list(self.retransmitting.values()):
+                    self.send(text, send_function)
 
     def dispatch(self, data: bytes, send_back: SendFunction) -> None:
         """Deliver a message to the party that it is addressed to."""
@@ -108,9 +108,9 @@ class SharedStreamTransport(SharedUdpTransport):
                 sock.shutdown(socket.SHUT_RDWR)  # wakes any blocked reader
             sock.close()
 
-    def send(self, text: str, way: SendFunction | None = None) -> None:
+    def send(self, text: str, send_function: SendFunction | None = None) -> None:
         with self.lock:
-            super().send(text, way)
+            super().send(text, send_function)
 
     def serve(self) -> None:
         """Accept connections and start a thread for each."""
@@ -149,14 +149,14 @@ def addressed_user(message: Packet) -> str:
     return message.uri.removeprefix("sip:").partition("@")[0]
 
 
-def has_valid_credentials(login: Credentials, request: Packet) -> bool:
+def has_valid_credentials(credentials: Credentials, request: Packet) -> bool:
     """Return True if a request has a valid digest response for the credentials."""
-    given = request.get("Authorization") or request.get("Proxy-Authorization")
-    said = dict(re.findall(r'(\w+)="([^"]*)"', given))
-    login.challenge = said and said | {"realm": REALM}
-    right = login.authorization_header(request.method, said.get("uri", ""), "")
+    authorization = request.get("Authorization") or request.get("Proxy-Authorization")
+    params = dict(re.findall(r'(\w+)="([^"]*)"', authorization))
+    credentials.challenge = params and params | {"realm": REALM}
+    right = credentials.authorization_header(request.method, params.get("uri", ""), "")
     names = ("username", "response")
-    return bool(right) and all(f'{name}="{said.get(name)}"' in right for name in names)
+    return bool(right) and all(f'{name}="{params.get(name)}"' in right for name in names)
 
 
 class Party:
@@ -164,7 +164,7 @@ class Party:
 
     The default is 200; "" means no response. Without a user it acts as a carrier and accepts every
     number. With `login` credentials it challenges every request except OPTIONS. The callbacks
-    `before` and `after` are called for each new request.
+    `before_response` and `after_response` are called for each new request.
     """
 
     patience_s = WAIT_TIMEOUT_S
@@ -188,15 +188,17 @@ class Party:
             f"<sip:{user}@{at}>" if user else f"<sip:{at}>"
             for at in (domain, shared_transport.address)
         )
-        self.seen: list[Packet] = []  # requests and final responses, without retransmissions
+        # requests and final responses, without retransmissions
+        self.received_messages: list[Packet] = []
         self.message_arrived = threading.Condition()
-        self.before: PacketCallback = lambda asked: None
-        self.after: PacketCallback = lambda asked: None
-        self.number = 0
+        self.before_response: PacketCallback = lambda asked: None
+        self.after_response: PacketCallback = lambda asked: None
+        self.sequence_number = 0
         self.sdp = SDP
         self.acks: dict[tuple[str, ...], str] = {}
-        self.challenged: set[tuple[str, ...]] = set()  # transactions that were challenged
-        self.targets: dict[str, str] = {}  # current remote target by Call-ID
+        # transactions that were challenged
+        self.challenged_transactions: set[tuple[str, ...]] = set()
+        self.remote_targets: dict[str, str] = {}  # current remote target by Call-ID
         shared_transport.parties[user] = self
 
     def transaction_key(self, message: Packet) -> tuple[str, ...]:
@@ -219,12 +221,12 @@ class Party:
                 self.shared_transport.send(self.acks[name])
             return
         if is_new:
-            self.before(message)
+            self.before_response(message)
         if message.method == "ACK" or not self.response_status:
             return
         contact, body = self.contact, ""
         if message.method == "INVITE":
-            self.targets[message.get("Call-ID")] = message.target
+            self.remote_targets[message.get("Call-ID")] = message.target
             body = self.sdp
         elif message.method == "REGISTER":
             contact = f"{message.get('Contact')};expires={message.get('Expires')}"
@@ -236,7 +238,7 @@ class Party:
         else:
             self.shared_transport.send(text)
         if is_new:
-            self.after(message)
+            self.after_response(message)
 
     def challenge_if_needed(self, request: Packet, name: tuple[str, ...]) -> bool:
         """Send a digest challenge for an unauthenticated request.
@@ -245,7 +247,7 @@ class Party:
         challenge.
         """
         if request.method == "ACK":
-            return name in self.challenged
+            return name in self.challenged_transactions
         if (
             request.status
             or not self.login
@@ -253,34 +255,36 @@ class Party:
             or has_valid_credentials(self.login, request)
         ):
             return False
-        self.challenged.add(name)
+        self.challenged_transactions.add(name)
         status, field = "407 Who?", "Proxy-Authenticate"
         if request.method == "REGISTER":
             status, field = "401 Who?", "WWW-Authenticate"
-        asked = f'{field}: Digest realm="{REALM}", nonce="{len(self.challenged)}"\r\n'
+        challenge = (
+            f'{field}: Digest realm="{REALM}", nonce="{len(self.challenged_transactions)}"\r\n'
+        )
         self.shared_transport.send(
-            wire.build_response(self, request, status, "asking", extra=asked)
+            wire.build_response(self, request, status, "asking", extra=challenge)
         )
         return True
 
     def record_message(self, message: Packet) -> bool:
         """Record a message and return True unless it is a retransmission."""
         with self.message_arrived:
-            is_new = all(each.data != message.data for each in self.seen)
+            is_new = all(packet.data != message.data for packet in self.received_messages)
             if is_new:
-                self.seen.append(message)
+                self.received_messages.append(message)
                 self.message_arrived.notify_all()
         return is_new
 
     def wait_for_messages(
-        self, find_messages: Callable[[], list[Packet]], *what: str
+        self, find_messages: Callable[[], list[Packet]], *args: str
     ) -> list[Packet]:
         """Wait until `find_messages` returns some messages, and return them."""
         with self.message_arrived:
             assert self.message_arrived.wait_for(find_messages, self.patience_s), (
                 self.user,
-                *what,
-                self.seen,
+                *args,
+                self.received_messages,
             )
             return find_messages()
 
@@ -288,17 +292,17 @@ class Party:
         self, method: str, dialog: Dialog | None = None, uri: str = "", extra: str = ""
     ) -> str:
         """Send a request with retransmissions and return its text, to pass to `await_response`."""
-        self.number += method != "ACK"  # an ACK has the CSeq of its INVITE
-        branch = f"z9hG4bK-{self.number}{method}~{self.user}"
+        self.sequence_number += method != "ACK"  # an ACK has the CSeq of its INVITE
+        branch = f"z9hG4bK-{self.sequence_number}{method}~{self.user}"
         via = f"SIP/2.0/{self.shared_transport.transport} {self.address};branch={branch};rport"
         extra = f"Contact: {self.contact}\r\n{extra}"
         if dialog is not None:
-            dialog.target = self.targets.get(dialog.call_id, dialog.target)
-            text = dialog.request(self, method, self.number, extra, via=via)
+            dialog.target = self.remote_targets.get(dialog.call_id, dialog.target)
+            text = dialog.request(self, method, self.sequence_number, extra, via=via)
         else:
             to = self.from_address if method == "REGISTER" else f"<{uri}>"
             names = f"{self.from_address};tag=f{self.user}", to
-            call = f"{self.user}-{self.number}-{self.address}", self.number
+            call = f"{self.user}-{self.sequence_number}-{self.address}", self.sequence_number
             body = self.sdp if method == "INVITE" else ""
             text = wire.build_request(self, method, uri, *call, *names, extra, body, via)
         name = self.transaction_key(Packet(text.encode()))
@@ -313,13 +317,20 @@ class Party:
         """Wait for the final response to a request and return it."""
         cseq = Packet(text.encode()).get("CSeq")
         return self.wait_for_messages(
-            lambda: [each for each in self.seen if each.status and each.get("CSeq") == cseq], text
+            lambda: [
+                packet
+                for packet in self.received_messages
+                if packet.status and packet.get("CSeq") == cseq
+            ],
+            text,
         )[0]
 
     def received_requests(self, method: str, text: str = "") -> list[Packet]:
         """Return the received requests of a method that contain `text`."""
-        found = [each for each in self.seen if not each.status and each.method == method]
-        return [each for each in found if text in each.data.decode()]
+        packets = [
+            item for item in self.received_messages if not item.status and item.method == method
+        ]
+        return [item for item in packets if text in item.data.decode()]
 
     def expect(self, method: str, text: str = "", after: int = 0) -> Packet:
         """Wait for more than `after` requests of a method containing `text`; return the last."""
@@ -341,15 +352,15 @@ class Party:
         invite = self.send_request("INVITE", uri=uri)
         answer = self.await_response(invite)
         assert answer.status == 200, (self.user, uri, answer)
-        made = Dialog.for_caller(invite, answer)
-        self.send_request("ACK", made)
-        return made
+        dialog = Dialog.for_caller(invite, answer)
+        self.send_request("ACK", dialog)
+        return dialog
 
     def incoming_dialog(self) -> Dialog:
         """Return the dialog of the latest incoming call."""
         self.expect("INVITE")
-        begun = [each for each in self.received_requests("INVITE") if not each.tag("To")]
-        return Dialog.for_callee(begun[-1], f"t{self.user}")
+        packets = [request for request in self.received_requests("INVITE") if not request.tag("To")]
+        return Dialog.for_callee(packets[-1], f"t{self.user}")
 
     def establish_call_with_party(self, callee: Party) -> tuple[Dialog, Dialog]:
         """Call a registered party and return the caller's and the callee's dialog."""
@@ -358,36 +369,46 @@ class Party:
         return call, callee.incoming_dialog()
 
     def refer(
-        self, call: Dialog, to: str, extra: str = "", replaced_dialog: Dialog | None = None
+        self,
+        call: Dialog,
+        transfer_target: str,
+        extra: str = "",
+        replaced_dialog: Dialog | None = None,
     ) -> None:
         """Transfer the remote party with REFER; `replaced_dialog` makes it an attended transfer."""
         if replaced_dialog is not None:
             tags = (
-                each.partition("tag=")[2]
-                for each in (replaced_dialog.to_header, replaced_dialog.from_header)
+                item.partition("tag=")[2]
+                for item in (replaced_dialog.to_header, replaced_dialog.from_header)
             )
-            to += "?Replaces={}%3Bto-tag%3D{}%3Bfrom-tag%3D{}".format(
+            transfer_target += "?Replaces={}%3Bto-tag%3D{}%3Bfrom-tag%3D{}".format(
                 replaced_dialog.call_id, *tags
             )
-        asked = self.send_request("REFER", call, extra=f"Refer-To: <sip:{to}>\r\n{extra}")
-        assert self.await_response(asked).status == 202
+        refer = self.send_request(
+            "REFER", call, extra=f"Refer-To: <sip:{transfer_target}>\r\n{extra}"
+        )
+        assert self.await_response(refer).status == 202
 
     def send_in_dialog(self, call: Dialog, method: str = "INFO") -> None:
         """Send an in-dialog request and expect 200."""
         answer = self.await_response(self.send_request(method, call))
         assert answer.status == 200, (self.user, method, answer)
 
-    def wait_until_bridged(self, call: Dialog, other: Party) -> None:
-        """Send INFO until `other` receives one. The server responds itself while bridging."""
-        heard = len(other.received_requests("INFO"))
+    def wait_until_bridged(self, call: Dialog, remote_party: Party) -> None:
+        """Send INFO until `remote_party` gets one. The server responds itself while bridging."""
+        info_count = len(remote_party.received_requests("INFO"))
 
         def is_heard() -> bool:
             self.send_in_dialog(call)
-            return len(other.received_requests("INFO")) > heard
+            return len(remote_party.received_requests("INFO")) > info_count
 
-        assert wait_until(is_heard, self.patience_s, 0.1), (self.user, other.user, other.seen)
+        assert wait_until(is_heard, self.patience_s, 0.1), (
+            self.user,
+            remote_party.user,
+            remote_party.received_messages,
+        )
 
-    def hang_up(self, call: Dialog, other: Party) -> None:
-        """Send BYE and expect `other` to receive it."""
+    def hang_up(self, call: Dialog, remote_party: Party) -> None:
+        """Send BYE and expect `remote_party` to receive it."""
         self.send_in_dialog(call, "BYE")
-        other.expect("BYE")
+        remote_party.expect("BYE")

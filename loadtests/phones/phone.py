@@ -77,21 +77,21 @@ class Phone:
             got = Packet(data)
             if got.status and got.status in skip and got.status != status:
                 continue
-            wanted = (not method or got.method == method) and got.status == status
-            if not wanted and data in self.seen:
+            expected = (not method or got.method == method) and got.status == status
+            if not expected and data in self.seen:
                 continue
             self.seen.add(data)
-            assert wanted, f"{self.user} expected {status or ''} {method}, got:\n{data!r}"
+            assert expected, f"{self.user} expected {status or ''} {method}, got:\n{data!r}"
             return got
         raise AssertionError(f"{self.user} expected {status or ''} {method}, got nothing")
 
     def receive_matching(
-        self, wanted: Callable[[Packet], object], timeout: float = WAIT_TIMEOUT_S
+        self, predicate: Callable[[Packet], object], timeout: float = WAIT_TIMEOUT_S
     ) -> Packet | None:
-        """Return the next message that matches `wanted`, skipping others; None on timeout."""
+        """Return the next message that matches `predicate`, skipping others; None on timeout."""
         deadline = time.monotonic() + timeout
         while (data := self.receive_raw(deadline - time.monotonic())) is not None:
-            if wanted(got := Packet(data)):
+            if predicate(got := Packet(data)):
                 return got
         return None
 
@@ -101,19 +101,19 @@ class Phone:
         assert got is not None, f"{self.user} expected a final response"
         return got
 
-    def send_authenticated(self, method: str, user: str, login: Credentials) -> Packet:
+    def send_authenticated(self, method: str, user: str, credentials: Credentials) -> Packet:
         """Send a request, authenticate if challenged, and return the final response."""
         uri = f"sip:{user}@{DOMAIN}" if user else f"sip:{DOMAIN}"
         to, call_id = f"<{uri}>" if user else "", f"ask-{next(_unique_ids)}@{self.address}"
         contact = f"Contact: {self.contact}\r\n"
         while True:
-            headers = contact + login.authorization_header(method, uri, "once")
+            headers = contact + credentials.authorization_header(method, uri, "once")
             text = self.request(method, uri, to=to, headers=headers, call_id=call_id)
             self.send(text)
             answer = self.receive_final_response(method)
             if method == "INVITE" and answer.status >= 300:
                 self.ack_failure(text, answer)
-            if login.challenge or not login.store_challenge(answer):
+            if credentials.challenge or not credentials.store_challenge(answer):
                 return answer
 
     def discard_received(self) -> None:
@@ -165,13 +165,13 @@ class Phone:
         return self.expect(status, "REGISTER")
 
     def try_register(
-        self, user: str, cseq: int = 1, timeout: float = WAIT_TIMEOUT_S, **more: Any
+        self, user: str, cseq: int = 1, timeout: float = WAIT_TIMEOUT_S, **options: Any
     ) -> int:
         """Register `user` at this phone's port and return the status, or 0 on timeout."""
-        self.send(wire.build_register(user, self.port, cseq, **more))
+        self.send(wire.build_register(user, self.port, cseq, **options))
         name = (f"call-{user}", f"{cseq} REGISTER")
-        answers = lambda got: got.status and (got.get("call-id"), got.get("cseq")) == name  # noqa: E731
-        answer = self.receive_matching(answers, timeout)
+        is_response = lambda got: got.status and (got.get("call-id"), got.get("cseq")) == name  # noqa: E731
+        answer = self.receive_matching(is_response, timeout)
         return answer.status if answer else 0
 
     def invite(self, callee: str, headers: str = "", body: str = SDP) -> str:
@@ -230,24 +230,24 @@ def establish_call(caller: Phone, callee: Phone, invite: str = "") -> Call:
     """Set up a call, up to and including the ACK."""
     invite = invite or caller.invite(callee.user)
     caller.send(invite)
-    asked = callee.expect(method="INVITE")
-    callee.respond(asked, 180, "Ringing")
+    packet = callee.expect(method="INVITE")
+    callee.respond(packet, 180, "Ringing")
     caller.expect(180, "INVITE")
-    callee.respond(asked, 200, "OK", body=SDP)
+    callee.respond(packet, 200, "OK", body=SDP)
     answer = caller.acknowledge(invite)
     callee.expect(method="ACK")
-    return invite, asked, answer
+    return invite, packet, answer
 
 
 def hang_up(bye_sender: Phone, caller: Phone, callee: Phone, call: Call) -> None:
     """End a call with a BYE from `bye_sender`, which is the caller or the callee."""
-    invite, asked, answer = call
+    invite, packet, answer = call
     if bye_sender is caller:
         caller.send(caller.build_in_dialog_request("BYE", invite, answer, cseq=caller.cseq + 1))
         callee.respond(callee.expect(method="BYE"), 200, "OK")
         caller.expect(200, "BYE")
     else:
-        dialog = Dialog.for_callee(asked, answer.tag("To"))
+        dialog = Dialog.for_callee(packet, answer.tag("To"))
         callee.send(dialog.request(callee, "BYE", via=callee.via()))
         caller.respond(caller.expect(method="BYE"), 200, "OK")
         callee.expect(200, "BYE")

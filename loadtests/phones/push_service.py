@@ -13,11 +13,11 @@ class FakePushService:
     """An HTTP server that queues each push request and responds with 200."""
 
     def __init__(self, host: str = "127.0.0.1") -> None:
-        told: queue.Queue[dict[str, str]] = queue.Queue()
+        pushes: queue.Queue[dict[str, str]] = queue.Queue()
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
-                told.put(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+                pushes.put(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
                 self.send_response(200)
                 self.send_header("Content-Length", "0")
                 self.end_headers()
@@ -25,7 +25,7 @@ class FakePushService:
             def log_message(self, *_: object) -> None:
                 pass
 
-        self.pushes = told
+        self.pushes = pushes
         self.server = ThreadingHTTPServer((host, 0), Handler)
         self.url = f"http://{host}:{self.server.server_port}/push"
         self.thread = threading.Thread(target=self.server.serve_forever, args=(0.01,))

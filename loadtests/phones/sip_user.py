@@ -43,12 +43,12 @@ def phone_event_loop() -> asyncio.AbstractEventLoop:
     return loop
 
 
-def on_phone_loop(work: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
+def on_phone_loop(method: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
     """Wrap an async method so that Locust can call it; it runs on the phones' event loop."""
 
-    @functools.wraps(work)
+    @functools.wraps(method)
     def wait(self: SipUser, *values: object) -> None:
-        future = asyncio.run_coroutine_threadsafe(work(self, *values), phone_event_loop())
+        future = asyncio.run_coroutine_threadsafe(method(self, *values), phone_event_loop())
         try:
             future.result()
         finally:
@@ -61,13 +61,13 @@ class Stopwatch:
     """Measures the server's response time, excluding the time that a call rings."""
 
     def __init__(self) -> None:
-        self.began = time.perf_counter()
+        self.started_at = time.perf_counter()
         self.milliseconds: float | None = None
 
     def stop(self) -> None:
         """Record the elapsed time. Later calls have no effect."""
         if self.milliseconds is None:
-            self.milliseconds = (time.perf_counter() - self.began) * 1_000
+            self.milliseconds = (time.perf_counter() - self.started_at) * 1_000
 
 
 class LocustCallee(Callee):
@@ -78,7 +78,10 @@ class LocustCallee(Callee):
         self.user = user
 
     async def answer_or_reject(self, call: IncomingCall) -> None:
-        is_busy = any(each is not call and not each.over.is_set() for each in self.calls.values())
+        is_busy = any(
+            incoming_call is not call and not incoming_call.over.is_set()
+            for incoming_call in self.calls.values()
+        )
         await asyncio.sleep(0 if is_busy else self.rng.uniform(0.1, 1.5))
         if call.is_ringing:
             await self.send_final_response(call, "486 Busy Here" if is_busy else "200 OK")
@@ -117,7 +120,7 @@ class SipUser(User):
         self.domain = getattr(options, "sip_domain", "") or own
         password = getattr(options, "sip_password", "") or "not-a-secret"
         # for REGISTER and INVITE
-        self.logins = [Credentials(self.name, password) for _ in range(2)]
+        self.credentials = [Credentials(self.name, password) for _ in range(2)]
 
     # -- what locust calls -------------------------------------------------------------------------
 
@@ -125,7 +128,7 @@ class SipUser(User):
     async def on_start(self) -> None:
         """Open a socket and register."""
         self.phone_socket = await self.open_socket()
-        ours = self.phone_socket, TrafficCounters(), False, self.logins[0], self.domain
+        ours = self.phone_socket, TrafficCounters(), False, self.credentials[0], self.domain
         self.phone = Registrant(self.name, *ours)
         await self.register("first")
 
@@ -216,7 +219,7 @@ class SipUser(User):
             "call",
             TrafficCounters(),
             random.Random(),
-            self.logins[1],
+            self.credentials[1],
             self.domain,
         )
         phone_event_loop().call_later(

@@ -49,8 +49,8 @@ class StreamTelephone:
         self.address = "{}:{}".format(*self.sock.getsockname()[:2])
         self.contact = f"<sip:{self.user}@{self.address};transport={self.transport.lower()}>"
 
-    def expect_message(self, what: bytes) -> str:
-        """Return the next message, which must start with `what`; skip provisional responses."""
+    def expect_message(self, prefix: bytes) -> str:
+        """Return the next message, which must start with `prefix`; skip provisional responses."""
         while True:
             while (at := self.buffer.find(END_OF_HEADERS) + len(END_OF_HEADERS)) < len(
                 END_OF_HEADERS
@@ -60,25 +60,29 @@ class StreamTelephone:
                     raise ConnectionResetError(f"{self.user} was disconnected")
                 self.buffer += data
             message, self.buffer = self.buffer[:at], self.buffer[at:]
-            if message.startswith(what):
+            if message.startswith(prefix):
                 return message.decode()
             if not message.startswith(b"SIP/2.0 1"):
-                raise AssertionError(f"{self.user} expected {what!r}, got {message!r}")
+                raise AssertionError(f"{self.user} expected {prefix!r}, got {message!r}")
 
-    def send_request(self, method: str, uri: str, to: str, call: str, more: str = "") -> None:
+    def send_request(
+        self, method: str, uri: str, to: str, call: str, extra_headers: str = ""
+    ) -> None:
         self.cseq += method != "ACK"
         via = f"SIP/2.0/{self.transport} {self.address};branch=z9hG4bK{call}.{self.cseq}{method}"
         names = f"<sip:{self.user}@{DOMAIN}>;tag={self.user}", to
-        more = f"Contact: {self.contact}\r\n{more}"
-        text = build_request(self, method, uri, call, self.cseq, *names, more, via=via)
+        extra_headers = f"Contact: {self.contact}\r\n{extra_headers}"
+        text = build_request(self, method, uri, call, self.cseq, *names, extra_headers, via=via)
         self.sock.sendall(text.encode())
 
     def send_response(self, request: str, status: str) -> None:
-        kept = "\n".join(re.findall(r"(?m)^(?:Via|From|Call-ID|CSeq|Record-Route): .*\r$", request))
+        copied_headers = "\n".join(
+            re.findall(r"(?m)^(?:Via|From|Call-ID|CSeq|Record-Route): .*\r$", request)
+        )
         to = re.findall(r"(?m)^To: (.*)\r$", request)[0]
         tag = "" if ";tag=" in to else f";tag={self.user}"
         self.sock.sendall(
-            f"SIP/2.0 {status}\r\n{kept}\nTo: {to}{tag}\r\nContact: {self.contact}\r\n"
+            f"SIP/2.0 {status}\r\n{copied_headers}\nTo: {to}{tag}\r\nContact: {self.contact}\r\n"
             "Content-Length: 0\r\n\r\n".encode()
         )
 
@@ -86,8 +90,10 @@ class StreamTelephone:
 def register_all_phones(phones: list[StreamTelephone]) -> int:
     """Register all phones and return their number."""
     for phone in phones:
-        us = f"<sip:{phone.user}@{DOMAIN}>"
-        phone.send_request("REGISTER", f"sip:{DOMAIN}", us, phone.user, "Expires: 3600\r\n")
+        from_header = f"<sip:{phone.user}@{DOMAIN}>"
+        phone.send_request(
+            "REGISTER", f"sip:{DOMAIN}", from_header, phone.user, "Expires: 3600\r\n"
+        )
     for phone in phones:
         phone.expect_message(b"SIP/2.0 200")
     return len(phones)
@@ -112,9 +118,9 @@ def call_in_pairs(phones: list[StreamTelephone]) -> int:
         to = re.findall(r"(?m)^To: (.*)\r$", answer)[0]
         target = re.findall(r"(?m)^Contact: <(.*)>\r$", answer)[0]
         found = re.findall(r"(?m)^Record-Route: (.*)\r$", answer)
-        more = "".join(f"Route: {route}\r\n" for route in reversed(found))
-        routes.append((target, to, number, more))
-        caller.send_request("ACK", target, to, number, more)
+        route_headers = "".join(f"Route: {route}\r\n" for route in reversed(found))
+        routes.append((target, to, number, route_headers))
+        caller.send_request("ACK", target, to, number, route_headers)
     for (caller, callee), route in zip(pairs, routes, strict=True):
         callee.expect_message(b"ACK")
         caller.send_request("BYE", *route)
@@ -160,36 +166,37 @@ def measure_idle_tls_memory(server: Server, port: int) -> dict[str, Any]:
     The value is returned as `server_cpu_us`, so that it fits into the table of CPU costs.
     """
     context = insecure_tls_context()
-    some = [StreamTelephone(port, context) for _ in range(PHONE_COUNT)]
-    register_all_phones(some)
+    stream_phones = [StreamTelephone(port, context) for _ in range(PHONE_COUNT)]
+    register_all_phones(stream_phones)
     before = processes.pss_bytes(server.pid)
-    more = []
+    rounds = []
     for _ in range(
         IDLE_PHONE_COUNT
     ):  # one at a time, because a server closes a connection that stays silent
-        more.append(StreamTelephone(port, context))
-        register_all_phones(more[-1:])
+        rounds.append(StreamTelephone(port, context))
+        register_all_phones(rounds[-1:])
     used = processes.pss_bytes(server.pid) - before
-    for phone in (*some, *more):
+    for phone in (*stream_phones, *rounds):
         phone.sock.close()
     return {"server_cpu_us": used / IDLE_PHONE_COUNT / 1_000, "per_second": 0.0}
 
 
 def run_stream_benchmark(server: Server, mode: str, seconds: float) -> dict[str, Any]:
     """Run one benchmark; `mode` is "tls refresh", "tcp call", "tls memory" and so on."""
-    transport, what = mode.split()
+    transport, operation_name = mode.split()
     port = server.streams_port + (transport == "tls")
-    if what == "memory":  # not in a warm-up run, because the memory it frees would be reused
+    # not in a warm-up run, because the memory it frees would be reused
+    if operation_name == "memory":
         return measure_idle_tls_memory(server, port) if seconds >= 1 else {}
     context = insecure_tls_context() if transport == "tls" else None
     phones = [StreamTelephone(port, context) for _ in range(PHONE_COUNT)]
     register_all_phones(phones)
-    if what == "return":  # obtain the session tickets first
+    if operation_name == "return":  # obtain the session tickets first
         resume_tls_sessions(phones)
-    done, before, begun = 0, processes.tree_cpu_seconds(server.pid), time.monotonic()
-    while time.monotonic() - begun < seconds:
-        done += OPERATION_BY_MODE[what](phones)
-    cost, lasted = processes.tree_cpu_seconds(server.pid) - before, time.monotonic() - begun
+    done, before, started_at = 0, processes.tree_cpu_seconds(server.pid), time.monotonic()
+    while time.monotonic() - started_at < seconds:
+        done += OPERATION_BY_MODE[operation_name](phones)
+    cost, lasted = processes.tree_cpu_seconds(server.pid) - before, time.monotonic() - started_at
     for phone in phones:
         phone.sock.close()
     return {"server_cpu_us": 1e6 * cost / done, "per_second": done / lasted}

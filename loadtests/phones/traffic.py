@@ -47,7 +47,7 @@ class BackgroundTraffic:
         self.callees: list[Callee] = []
         self.calls: set[OutgoingCall] = set()
         self.ended: list[str] = []  # Call-IDs of finished calls
-        self.background: list[dict[str, Any]] = []
+        self.generator_results: list[dict[str, Any]] = []
         self.failed_generator_starts = 0  # runs of generator.c that failed to start
         self.stopping = False
         self.tasks: set[asyncio.Task[None]] = set()
@@ -97,9 +97,9 @@ class BackgroundTraffic:
         """The number of calls being set up."""
         return sum(call.in_setup for call in self.calls)
 
-    def spawn(self, what: Coroutine[Any, Any, None]) -> None:
+    def spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Start a task that `finish` will wait for."""
-        task = asyncio.ensure_future(what)
+        task = asyncio.ensure_future(coroutine)
         self.tasks.add(task)
         task.add_done_callback(self.tasks.discard)
 
@@ -153,15 +153,15 @@ class BackgroundTraffic:
                 if not self.load.may_wait:
                     self.counters.failures.append(f"background run {number}: {error}")
                 continue
-            self.background.append(found)
-            told = found["statuses"].get("503", 0) if self.load.may_wait else 0
+            self.generator_results.append(found)
+            rejected = found["statuses"].get("503", 0) if self.load.may_wait else 0
             gave_up = 0 if self.load.may_wait else found["gave_up"]
-            if gave_up or found["refused"] > told:
+            if gave_up or found["refused"] > rejected:
                 self.counters.failures.append(f"background run {number}: {found}")
 
-    def sum_generator_counter(self, what: str) -> int:
+    def sum_generator_counter(self, counter_name: str) -> int:
         """Return the sum of one generator.c counter over all its runs."""
-        return sum(run[what] for run in self.background)
+        return sum(run[counter_name] for run in self.generator_results)
 
 
 def traffic_report(traffic: BackgroundTraffic) -> dict[str, Any]:
@@ -195,13 +195,15 @@ def compare_bindings(
     """Compare the bindings confirmed to the phones with the contacts per user in
     `contacts_by_user`.
     """
-    wanted = {phone.user: phone for phone in traffic.phones if phone.bound is not None}
+    expected = {phone.user: phone for phone in traffic.phones if phone.bound is not None}
     return {
         "confirmed": sum(phone.bound is True for phone in traffic.phones),
         "missing": [
-            u for u, p in wanted.items() if p.bound and p.contact not in contacts_by_user.get(u, ())
+            u
+            for u, p in expected.items()
+            if p.bound and p.contact not in contacts_by_user.get(u, ())
         ],
-        "surplus": [u for u, p in wanted.items() if not p.bound and contacts_by_user.get(u)],
+        "surplus": [u for u, p in expected.items() if not p.bound and contacts_by_user.get(u)],
         "doubled": [u for u, contacts in contacts_by_user.items() if len(contacts) > 1],
     }
 

@@ -67,19 +67,19 @@ class Packet:
     @property
     def target(self) -> str:
         """The URI in Contact."""
-        found = re.search(r"<([^>]+)>", self.get("contact"))
-        return found[1] if found else ""
+        match = re.search(r"<([^>]+)>", self.get("contact"))
+        return match[1] if match else ""
 
     @property
     def route(self) -> list[str]:
         """The Record-Route values in message order, which is the callee's route set."""
-        return [one.strip() for row in self.all("record-route") for one in row.split(",")]
+        return [part.strip() for row in self.all("record-route") for part in row.split(",")]
 
 
 def header_parameter(value: str, name: str) -> str:
     """Return a parameter of a header value, or "" if it is missing."""
-    found = re.search(rf";{name}=([^;,>\s]+)", value)
-    return found[1] if found else ""
+    match = re.search(rf";{name}=([^;,>\s]+)", value)
+    return match[1] if match else ""
 
 
 class SharedPhoneSocket(asyncio.DatagramProtocol):
@@ -97,7 +97,7 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
         self.handlers_by_call_id: dict[str, Callable[[Packet], None]] = {}
         self.default_handler: Callable[[Packet], None] = lambda _: None
         self.transport: asyncio.DatagramTransport | None = None
-        self.sent = 0
+        self.sent_count = 0
 
     @classmethod
     async def open(
@@ -118,11 +118,15 @@ class SharedPhoneSocket(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: tuple[str | object, int]) -> None:
         packet = Packet(data)
-        asker = self.transactions.get((packet.branch, packet.method)) if packet.status else None
-        (asker or self.handlers_by_call_id.get(packet.get("call-id"), self.default_handler))(packet)
+        transaction = (
+            self.transactions.get((packet.branch, packet.method)) if packet.status else None
+        )
+        (transaction or self.handlers_by_call_id.get(packet.get("call-id"), self.default_handler))(
+            packet
+        )
 
     def send(self, text: str, to: tuple[str, int] | None = None) -> None:
-        self.sent += 1
+        self.sent_count += 1
         if self.transport and not self.transport.is_closing():
             self.transport.sendto(text.encode(), to or self.server)
 
@@ -196,9 +200,9 @@ class UacTransaction:
     """A client transaction that retransmits on timer A or E and queues the responses."""
 
     def __init__(
-        self, phone_socket: SharedPhoneSocket, text: str, to: tuple[str, int] | None = None
+        self, phone_socket: SharedPhoneSocket, text: str, destination: tuple[str, int] | None = None
     ) -> None:
-        self.phone_socket, self.text, self.to = phone_socket, text, to
+        self.phone_socket, self.text, self.destination = phone_socket, text, destination
         sent = Packet(text.encode())
         self.name = sent.branch, sent.method
         self.responses: asyncio.Queue[Packet] = asyncio.Queue()
@@ -207,13 +211,13 @@ class UacTransaction:
     def send(self) -> None:
         """Send the request, or force a retransmission."""
         self.phone_socket.transactions[self.name] = self.responses.put_nowait
-        self.phone_socket.send(self.text, self.to)
+        self.phone_socket.send(self.text, self.destination)
 
     async def next_response(
-        self, wanted: int = 200, patience: float = TRANSACTION_TIMEOUT_S
+        self, min_status: int = 200, timeout_s: float = TRANSACTION_TIMEOUT_S
     ) -> Packet | None:
-        """Return the next response with status >= `wanted`, or None on timeout."""
-        timers = RetransmissionTimers(time.monotonic(), self.name[1] == "INVITE", patience)
+        """Return the next response with status >= `min_status`, or None on timeout."""
+        timers = RetransmissionTimers(time.monotonic(), self.name[1] == "INVITE", timeout_s)
         deadline = timers.deadline
         while not timers.has_timed_out(now := time.monotonic()):
             try:
@@ -222,11 +226,11 @@ class UacTransaction:
             except TimeoutError:
                 if timers.advance_if_retransmit_due(time.monotonic()):
                     self.repeated += 1
-                    self.phone_socket.send(self.text, self.to)
+                    self.phone_socket.send(self.text, self.destination)
                 continue
             if packet.status >= 200:
                 self.phone_socket.transactions.pop(self.name, None)
-            if packet.status >= wanted:
+            if packet.status >= min_status:
                 return packet
             timers.on_provisional_response(time.monotonic())
             timers.deadline = deadline  # ringing does not extend the deadline
@@ -288,15 +292,25 @@ def build_register(
 
 
 def build_register_for_transport(
-    at: HasLocalAddress, user: str, transport: str, cseq: int, contact_params: str = ""
+    local_address: HasLocalAddress, user: str, transport: str, cseq: int, contact_params: str = ""
 ) -> str:
     """Build a REGISTER over the given transport; `contact_params` adds Contact URI parameters."""
-    us, call = f"<sip:{user}@{DOMAIN}>", f"{transport}-{user}"
-    contact = f"Contact: <sip:{user}@{at.address};transport={transport}{contact_params}>\r\n"
+    aor, call = f"<sip:{user}@{DOMAIN}>", f"{transport}-{user}"
+    contact = (
+        f"Contact: <sip:{user}@{local_address.address};transport={transport}{contact_params}>\r\n"
+    )
     contact += "Expires: 3600\r\n"
-    via = f"SIP/2.0/{transport} {at.address};branch=z9hG4bK{call}-{cseq};rport"
+    via = f"SIP/2.0/{transport} {local_address.address};branch=z9hG4bK{call}-{cseq};rport"
     return build_request(
-        at, "REGISTER", f"sip:{DOMAIN}", call, cseq, f"{us};tag=s", us, contact, via=via
+        local_address,
+        "REGISTER",
+        f"sip:{DOMAIN}",
+        call,
+        cseq,
+        f"{aor};tag=s",
+        aor,
+        contact,
+        via=via,
     )
 
 
@@ -316,7 +330,7 @@ def build_cancel_or_failure_ack(
 
 def build_response(
     phone_socket: HasLocalAddress,
-    to: Packet,
+    request: Packet,
     status: str,
     tag: str,
     body: str = "",
@@ -324,14 +338,14 @@ def build_response(
     extra: str = "",
 ) -> str:
     """Build a response as text, copying Via, Record-Route and dialog headers (§8.2.6)."""
-    rows = [f"SIP/2.0 {status}", *(f"Via: {v}" for v in to.all("via"))]
-    rows += [f"Record-Route: {v}" for v in to.all("record-route")]
-    target = to.get("to")
+    rows = [f"SIP/2.0 {status}", *(f"Via: {v}" for v in request.all("via"))]
+    rows += [f"Record-Route: {v}" for v in request.all("record-route")]
+    target = request.get("to")
     rows += [
-        f"From: {to.get('from')}",
+        f"From: {request.get('from')}",
         f"To: {target}" if "tag=" in target else f"To: {target};tag={tag}",
-        f"Call-ID: {to.get('call-id')}",
-        f"CSeq: {to.get('cseq')}",
+        f"Call-ID: {request.get('call-id')}",
+        f"CSeq: {request.get('cseq')}",
         f"Contact: {contact or f'<sip:callee@{phone_socket.address}>'}",
     ]
     if body:
@@ -355,9 +369,9 @@ class Dialog:
         """Create the caller's dialog from the INVITE as sent and its 2xx."""
         sent = Packet(invite.encode())
         cseq = int(sent.get("cseq").split()[0])
-        made = cls(sent.get("call-id"), sent.get("from"), sent.get("to"), sent.uri, "", cseq)
-        made.confirm(answer)
-        return made
+        dialog = cls(sent.get("call-id"), sent.get("from"), sent.get("to"), sent.uri, "", cseq)
+        dialog.confirm(answer)
+        return dialog
 
     @classmethod
     def for_callee(cls, invite: Packet, tag: str) -> Dialog:
@@ -374,7 +388,7 @@ class Dialog:
 
     def request(
         self,
-        line: HasLocalAddress,
+        phone_socket: HasLocalAddress,
         method: str,
         cseq: int = 0,
         extra: str = "",
@@ -385,7 +399,7 @@ class Dialog:
         rows = (self.routes + extra, body, via)
         names = (self.from_header, self.to_header)
         return build_request(
-            line, method, self.target, self.call_id, cseq or self.cseq, *names, *rows
+            phone_socket, method, self.target, self.call_id, cseq or self.cseq, *names, *rows
         )
 
 

@@ -112,12 +112,12 @@ class AnycastNode(failover.FailoverNode):
 
     def __init__(self, network: NamespaceNetwork, folder: Path, number: int, calls: int) -> None:
         super().__init__(network, folder, number, calls, 0)
-        others = [each for each in network.nodes if each != number]
+        others = [item for item in network.nodes if item != number]
         settings = SETTINGS.format(
             id=number,
             own=node_static_address(number),
             peers=", ".join(
-                f'{each} = "tcp://{node_static_address(each)}:6300"' for each in others
+                f'{item} = "tcp://{node_static_address(item)}:6300"' for item in others
             ),
             virtual=VIRTUAL_IP,
             domain=DOMAIN,
@@ -206,8 +206,8 @@ class AnycastRun:
             for line in lines[:SOCKET_COUNT]
         ]
         users = [
-            Registrant(f"callee{i}", one.phone_socket, self.counters)
-            for i, one in enumerate(phones)
+            Registrant(f"callee{i}", registrant.phone_socket, self.counters)
+            for i, registrant in enumerate(phones)
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
         await asyncio.sleep(REPLICATION_WAIT_S)
@@ -221,8 +221,8 @@ class AnycastRun:
             )
             tasks.append(asyncio.ensure_future(self.calls[-1].run()))
             await asyncio.sleep(1 / self.args.rate)
-        there = [asyncio.ensure_future(call.ready_for_failover.wait()) for call in self.calls]
-        await asyncio.wait(there, timeout=32.0)
+        ready_tasks = [asyncio.ensure_future(call.ready_for_failover.wait()) for call in self.calls]
+        await asyncio.wait(ready_tasks, timeout=32.0)
         await asyncio.sleep(REPLICATION_WAIT_S)
         if self.args.lose:
             lost = self.nodes.pop()
@@ -262,12 +262,12 @@ class AnycastRun:
         wait_until(lambda: len(self.calls_with_cdr()) == len(self.calls), 60.0, 0.25)
         time.sleep(1.0)  # give duplicates time to appear
         count = Counter(line["call_id"] for line in self.read_cdrs())
-        told = {line["call_id"]: (line["reason"], line["code"]) for line in self.read_cdrs()}
+        outcomes = {line["call_id"]: (line["reason"], line["code"]) for line in self.read_cdrs()}
         return [
-            (call.call_id, count[call.call_id], told.get(call.call_id))
+            (call.call_id, count[call.call_id], outcomes.get(call.call_id))
             for call in self.calls
             if count[call.call_id] != 1
-            or told[call.call_id] != CDR_REASON_BY_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
+            or outcomes[call.call_id] != CDR_REASON_BY_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
         ]
 
 
@@ -311,7 +311,9 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
         "internal_errors": errors,
         "failures": failures[:20],
     }
-    counted = any(books["active"] or books["early"] or books["profile"] for books in left.values())
+    counted = any(
+        counts["active"] or counts["early"] or counts["profile"] for counts in left.values()
+    )
     waited = args.slow and report["repeated"]["for others"]
     return report, not (wrong or counted or errors or failures or waited) and ended == args.calls
 

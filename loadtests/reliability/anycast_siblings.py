@@ -81,20 +81,20 @@ class Router:
     """A simulated router that picks the node for each datagram."""
 
     def __init__(self, nodes: int, seed: int) -> None:
-        self.nodes, self.last = nodes, 0
+        self.nodes, self.last_node = nodes, 0
         self.rng = random.Random(seed) if seed else None
         self.chosen_nodes: list[int] = []
-        self.avoided = 0  # a node to skip for now
+        self.skipped_node = 0  # a node to skip for now
 
     def pick_next_node(self) -> int:
         """Return the number of the node that gets the next datagram."""
-        self.last = self.last % self.nodes + 1
+        self.last_node = self.last_node % self.nodes + 1
         if self.rng is not None:
-            self.last = self.rng.randint(1, self.nodes)
-        if self.last == self.avoided:
+            self.last_node = self.rng.randint(1, self.nodes)
+        if self.last_node == self.skipped_node:
             return self.pick_next_node()
-        self.chosen_nodes.append(self.last)
-        return self.last
+        self.chosen_nodes.append(self.last_node)
+        return self.last_node
 
 
 class AnycastPhone(Phone):
@@ -103,7 +103,7 @@ class AnycastPhone(Phone):
     def __init__(self, user: str, router: Router) -> None:
         super().__init__(user, (VIRTUAL_IP, 5060), PHONES_IP)
         self.router = router
-        self.login = Credentials(user, PASSWORD)
+        self.credentials = Credentials(user, PASSWORD)
         self.invite_credentials = Credentials(user, PASSWORD)
         self.cancelled_call_id = ""  # Call-ID of an INVITE that must never arrive
         self.cancelled_invite = ""  # this phone's cancelled INVITE, whose 487 it has ACKed
@@ -129,21 +129,21 @@ class AnycastPhone(Phone):
         That call was so short that the first ACK may have reached a node that did not know of it.
         """
         while (data := self.receive_raw(0.0)) is not None:
-            got, asked = Packet(data), self.cancelled_invite
-            if got.status == 487 and f"Call-ID: {got.get('call-id')}\r\n" in asked:
-                self.ack_failure(asked, got)
+            got, invite = Packet(data), self.cancelled_invite
+            if got.status == 487 and f"Call-ID: {got.get('call-id')}\r\n" in invite:
+                self.ack_failure(invite, got)
 
-    def build_register(self, login: str) -> str:
+    def build_register(self, authorization: str) -> str:
         """Build a REGISTER with the given Authorization header."""
-        headers = f"Contact: {self.contact}\r\nExpires: 3600\r\n{login}"
+        headers = f"Contact: {self.contact}\r\nExpires: 3600\r\n{authorization}"
         return self.request("REGISTER", headers=headers, call_id=f"reg-{self.address}")
 
     def register_with_digest(self, times: int = 1) -> str:
         """Send an authenticated REGISTER `times` times and return its Authorization header."""
-        if not self.login.challenge:
+        if not self.credentials.challenge:
             self.send(self.build_register(""))
-            assert self.login.store_challenge(self.expect(401, "REGISTER"))
-        credentials = self.login.authorization_header("REGISTER", f"sip:{DOMAIN}", "once")
+            assert self.credentials.store_challenge(self.expect(401, "REGISTER"))
+        credentials = self.credentials.authorization_header("REGISTER", f"sip:{DOMAIN}", "once")
         text = self.build_register(credentials)
         for _ in range(times):
             self.send(text)
@@ -179,7 +179,8 @@ class ScenarioRound:
             AnycastPhone(f"app{number}", router) for _ in range(2)
         )
         self.phones = [self.alice, self.bob, self.bob_desk_phone, self.resumed_app]
-        self.calls: dict[str, tuple[str, int]] = {}  # expected CDR reason and code, by Call-ID
+        # expected CDR reason and code, by Call-ID
+        self.expected_cdrs: dict[str, tuple[str, int]] = {}
 
     def check_nonce_sharing(self) -> None:
         """Check that a nonce is valid on every node, and each nonce count only once in total."""
@@ -202,9 +203,9 @@ class ScenarioRound:
     ) -> tuple[str, list[Packet]]:
         """Call Bob and return Alice's INVITE as sent and as received by each phone."""
         text = self.alice.call(self.callee, headers)
-        asked = [phone.expect(method="INVITE") for phone in phones]
-        self.calls[Packet(text.encode()).get("call-id")] = ("Downstream BYE", 200)
-        return text, asked
+        packets = [phone.expect(method="INVITE") for phone in phones]
+        self.expected_cdrs[Packet(text.encode()).get("call-id")] = ("Downstream BYE", 200)
+        return text, packets
 
     def expect_cancel(self, phone: Phone, invite: Packet) -> None:
         """Expect a CANCEL at a ringing phone and complete the INVITE with 487."""
@@ -214,20 +215,22 @@ class ScenarioRound:
 
     def check_parallel_forking(self) -> None:
         """Fork to two phones, answer on one, and send re-INVITEs in both directions."""
-        text, (here, there) = self.call_and_receive_invites(self.bob, self.bob_desk_phone)
-        for phone, asked in ((self.bob, here), (self.bob_desk_phone, there)):
-            phone.respond(asked, 180, "Ringing", tag=phone.address.replace(":", "-"))
+        text, (first_invite, second_invite) = self.call_and_receive_invites(
+            self.bob, self.bob_desk_phone
+        )
+        for phone, packet in ((self.bob, first_invite), (self.bob_desk_phone, second_invite)):
+            phone.respond(packet, 180, "Ringing", tag=phone.address.replace(":", "-"))
             self.alice.expect(180, "INVITE")
         tag = self.bob_desk_phone.address.replace(":", "-")
-        self.bob_desk_phone.respond(there, 200, "OK", tag=tag, body=SDP)
+        self.bob_desk_phone.respond(second_invite, 200, "OK", tag=tag, body=SDP)
         answer = self.alice.expect(200, "INVITE")
-        self.expect_cancel(self.bob, here)
-        mine, other = Dialog.for_caller(text, answer), Dialog.for_callee(there, tag)
-        self.alice.send(mine.request(self.alice, "ACK", via=self.alice.via()))
+        self.expect_cancel(self.bob, first_invite)
+        dialog, other = Dialog.for_caller(text, answer), Dialog.for_callee(second_invite, tag)
+        self.alice.send(dialog.request(self.alice, "ACK", via=self.alice.via()))
         self.bob_desk_phone.expect(method="ACK")
-        self.send_reinvites(self.alice, mine, self.bob_desk_phone)
+        self.send_reinvites(self.alice, dialog, self.bob_desk_phone)
         self.send_reinvites(self.bob_desk_phone, other, self.alice)
-        hang_up(self.alice, self.alice, self.bob_desk_phone, (text, there, answer))
+        hang_up(self.alice, self.alice, self.bob_desk_phone, (text, second_invite, answer))
 
     def send_reinvites(self, sender: Phone, dialog: Dialog, receiver: Phone) -> None:
         """Send three re-INVITEs: one accepted, one rejected and one cancelled."""
@@ -236,14 +239,14 @@ class ScenarioRound:
             contact = f"Contact: {sender.contact}\r\n"
             text = dialog.request(sender, "INVITE", extra=contact, body=SDP, via=sender.via())
             sender.send(text)
-            asked = receiver.expect(method="INVITE")
+            packet = receiver.expect(method="INVITE")
             if status == 487:
-                receiver.respond(asked, 180, "Ringing")
+                receiver.respond(packet, 180, "Ringing")
                 sender.expect(180, "INVITE")
                 sender.cancel(text)
                 sender.expect(200, "CANCEL")
                 receiver.respond(receiver.expect(method="CANCEL"), 200, "OK")
-            receiver.respond(asked, status, reason, body=SDP if status == 200 else "")
+            receiver.respond(packet, status, reason, body=SDP if status == 200 else "")
             answer = sender.expect(status, "INVITE")
             if status == 200:
                 sender.send(dialog.request(sender, "ACK", via=sender.via()))
@@ -253,26 +256,26 @@ class ScenarioRound:
 
     def check_cancel(self) -> None:
         """Cancel a call as soon as it rings."""
-        text, (here, there) = self.call_and_receive_invites(self.bob, self.bob_desk_phone)
-        self.calls[here.get("call-id")] = ("Cancelled", 487)
-        self.bob.respond(here, 180, "Ringing")
+        text, (packet, second_invite) = self.call_and_receive_invites(self.bob, self.bob_desk_phone)
+        self.expected_cdrs[packet.get("call-id")] = ("Cancelled", 487)
+        self.bob.respond(packet, 180, "Ringing")
         self.alice.expect(180, "INVITE")
         self.alice.cancel(text)
         self.alice.expect(200, "CANCEL")
-        self.expect_cancel(self.bob, here)
-        self.bob_desk_phone.respond(there, 180, "Ringing")  # too late
-        self.expect_cancel(self.bob_desk_phone, there)
+        self.expect_cancel(self.bob, packet)
+        self.bob_desk_phone.respond(second_invite, 180, "Ringing")  # too late
+        self.expect_cancel(self.bob_desk_phone, second_invite)
         self.alice.ack_failure(text, self.alice.expect(487, "INVITE", skip=(100, 180)))
 
     def check_prack(self) -> None:
         """Make a call with a reliable provisional response and PRACK."""
-        text, (asked, other) = self.call_and_receive_invites(
+        text, (packet, other) = self.call_and_receive_invites(
             self.bob, self.bob_desk_phone, headers="Supported: 100rel\r\n"
         )
         self.bob_desk_phone.respond(other, 180, "Ringing")
         self.alice.expect(180, "INVITE")
         reliable = "Require: 100rel\r\nRSeq: 7\r\n"
-        self.bob.respond(asked, 183, "Session Progress", body=SDP, headers=reliable)
+        self.bob.respond(packet, 183, "Session Progress", body=SDP, headers=reliable)
         progress = self.alice.expect(183, "INVITE")
         early = Dialog.for_caller(text, progress)
         rack = f"RAck: 7 {early.cseq} INVITE\r\n"
@@ -280,13 +283,13 @@ class ScenarioRound:
         self.alice.send(early.request(self.alice, "PRACK", early.cseq + 1, rack, via=via))
         self.bob.respond(self.bob.expect(method="PRACK"), 200, "OK")
         self.alice.expect(200, "PRACK")
-        self.bob.respond(asked, 200, "OK")
+        self.bob.respond(packet, 200, "OK")
         answer = self.alice.expect(200, "INVITE")
         self.expect_cancel(self.bob_desk_phone, other)
         self.alice.send(early.request(self.alice, "ACK", via=self.alice.via()))
         self.bob.expect(method="ACK")
-        self.calls[asked.get("call-id")] = ("Upstream BYE", 200)
-        hang_up(self.bob, self.alice, self.bob, (text, asked, answer))
+        self.expected_cdrs[packet.get("call-id")] = ("Upstream BYE", 200)
+        hang_up(self.bob, self.alice, self.bob, (text, packet, answer))
 
     def call_with_push(self) -> None:
         """Call a suspended app, which gets a push notification and registers from a new port."""
@@ -299,24 +302,24 @@ class ScenarioRound:
         text = self.alice.call(self.suspended_app.user)
         assert self.pushes.get(timeout=WAIT_TIMEOUT_S)["event"] == "call"
         self.resumed_app.register_with_digest()
-        asked = self.resumed_app.expect(method="INVITE")
-        self.calls[asked.get("call-id")] = ("Downstream BYE", 200)
-        self.resumed_app.respond(asked, 200, "OK", body=SDP)
+        packet = self.resumed_app.expect(method="INVITE")
+        self.expected_cdrs[packet.get("call-id")] = ("Downstream BYE", 200)
+        self.resumed_app.respond(packet, 200, "OK", body=SDP)
         answer = self.alice.acknowledge(text)
         self.resumed_app.expect(method="ACK")
-        hang_up(self.alice, self.alice, self.resumed_app, (text, asked, answer))
+        hang_up(self.alice, self.alice, self.resumed_app, (text, packet, answer))
 
     def cancel_during_policy(self) -> None:
         """Cancel a call while its policy is still waiting, with the CANCEL sent to other nodes."""
         alice, text = self.alice, self.alice.invite(self.callee, SLOW_POLICY_HEADER)
         call = Packet(text.encode()).get("call-id")
         alice.send(text)
-        alice.router.avoided, began = alice.router.last, time.monotonic()
+        alice.router.skipped_node, began = alice.router.last_node, time.monotonic()
         alice.cancel(text)
-        if came := self.bob.receive_matching(
+        if packet := self.bob.receive_matching(
             lambda got: got.get("call-id") == call, MIN_CANCEL_DELAY_S
         ):
-            assert came.method == "CANCEL", came.data
+            assert packet.method == "CANCEL", packet.data
             assert time.monotonic() - began >= MIN_CANCEL_DELAY_S, "it has not waited for news"
         self.bob.cancelled_call_id = self.bob_desk_phone.cancelled_call_id = call
 
@@ -328,7 +331,7 @@ class ScenarioRound:
             alice.cancel(text)  # retransmit until a response arrives
         assert (end.status, end.method) == (200, "CANCEL"), end.data
         alice.seen.add(end.data)
-        alice.router.avoided = 0
+        alice.router.skipped_node = 0
         alice.ack_failure(text, alice.expect(487, "INVITE"))
         alice.cancelled_invite = text
 
@@ -338,8 +341,8 @@ class ScenarioRound:
             "MESSAGE", f"sip:{self.callee}@{DOMAIN}", headers=SLOW_POLICY_HEADER
         )
         self.alice.send(text)
-        asked = self.alice.router.last
-        while self.alice.router.last == asked:
+        last_node = self.alice.router.last_node
+        while self.alice.router.last_node == last_node:
             self.alice.send(text)
         for phone in (self.bob, self.bob_desk_phone):
             first = phone.expect(method="MESSAGE")
@@ -383,7 +386,11 @@ def late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
     Earlier retransmissions may be due to a busy machine and are ignored. Any further one arrives
     within T2.
     """
-    phones = {each.sock: each for one in rounds for each in one.phones}
+    phones = {
+        anycast_phone.sock: anycast_phone
+        for scenario_round in rounds
+        for anycast_phone in scenario_round.phones
+    }
     for _ in range(RETRANSMISSION_CHECKS):
         for phone in phones.values():
             phone.discard_received()
@@ -394,7 +401,7 @@ def late_retransmissions(rounds: list[ScenarioRound]) -> list[str]:
 
 
 def find_wrong_cdrs(
-    nodes: list[anycast.AnycastNode], calls: dict[str, tuple[str, int]]
+    nodes: list[anycast.AnycastNode], expected_cdrs: dict[str, tuple[str, int]]
 ) -> list[object]:
     """Return [] if each call has exactly its expected CDR, else the actual and expected CDRs."""
 
@@ -402,8 +409,8 @@ def find_wrong_cdrs(
         lines = [line for node in nodes for line in node.read_cdrs()]
         return sorted((line["call_id"], (line["reason"], line["code"])) for line in lines)
 
-    wait_until(lambda: len(records()) >= len(calls), 30.0, 0.1)
-    due = sorted(calls.items())
+    wait_until(lambda: len(records()) >= len(expected_cdrs), 30.0, 0.1)
+    due = sorted(expected_cdrs.items())
     return [] if records() == due else [records(), due]
 
 
@@ -423,10 +430,10 @@ class AnycastServers:
         self.policy = POLICY.replace("MEDIA", "request.anchor_media()" if engines else "pass")
         self.nodes = [self.create_node(folder / str(number), number) for number in network.nodes]
 
-    def create_node(self, folder: Path, number: int) -> anycast.AnycastNode:
+    def create_node(self, folder: Path, node_number: int) -> anycast.AnycastNode:
         """Create a node with its own empty database."""
         folder.mkdir()
-        node = anycast.AnycastNode(self.network, folder, number, DIALOG_CAPACITY)
+        node = anycast.AnycastNode(self.network, folder, node_number, DIALOG_CAPACITY)
         (folder / "policy.py").write_text(self.policy)
         node.config_path.write_text(node.config_path.read_text() + self.settings)
         node.run_command("db", "create", "-c", str(node.config_path))
@@ -462,12 +469,12 @@ def run_rounds(servers: AnycastServers, args: argparse.Namespace) -> tuple[list[
     rounds = []
     for number in range(args.rounds):
         router = Router(args.nodes, args.seed and args.seed + number)
-        router.last = number
+        router.last_node = number
         with servers.network.in_namespace(PHONES_NAMESPACE):
             rounds.append(ScenarioRound(router, servers, number))
         if failure := rounds[-1].run_scenarios():
             return [f"round {number}, nodes {router.chosen_nodes}: {failure}"], []
-        calls |= rounds[-1].calls
+        calls |= rounds[-1].expected_cdrs
     return late_retransmissions(rounds), find_wrong_cdrs(servers.nodes, calls)
 
 

@@ -69,28 +69,28 @@ class BlfFaultRun(blf.BlfRun):
         super().__init__(nodes[0], args, VIRTUAL_IP, PHONES_IP)
         self.network, self.nodes = network, nodes
         self.last_cseqs: dict[str, int] = {}  # the last CSeq of each subscription
-        self.longest_s: dict[str, float] = {}  # by the process that was killed
-        self.over = False
+        self.longest_stale_s: dict[str, float] = {}  # by the process that was killed
+        self.is_finished = False
 
     async def run_phases(self) -> None:
         await self.register()
         await self.subscribe()
-        calls = asyncio.ensure_future(self.make_calls(lambda _: not self.over))
+        calls = asyncio.ensure_future(self.make_calls(lambda _: not self.is_finished))
         processes = await asyncio.to_thread(self.nodes[0].ctl, "ps")
-        deaths: list[tuple[str, Callable[[], None]]] = [
+        faults: list[tuple[str, Callable[[], None]]] = [
             (row["Type"], partial(os.kill, row["PID"], signal.SIGKILL))
             for row in processes["Processes"][1:]
         ]
-        deaths += [
+        faults += [
             ("supervisor", self.kill_and_restart_first_node),
             ("node", partial(self.network.move_virtual_ip, 2)),
         ]
         # until calls are starting and ending steadily
         await asyncio.sleep(self.ring_s + self.talk_s)
-        for name, die in deaths:
+        for name, die in faults:
             if self.args.only in ("", name):
                 await self.inject_fault(name, die)
-        self.over = True
+        self.is_finished = True
         await asyncio.wait_for(calls, SETTLE_TIMEOUT_S)
 
     def on_notify(self, line: SharedPhoneSocket, packet: Packet) -> None:
@@ -109,7 +109,7 @@ class BlfFaultRun(blf.BlfRun):
             self.nodes[0].kill_everything()
         await asyncio.to_thread(inject)
         await asyncio.sleep(self.args.pause)
-        self.longest_s[fault_name] = round(self.blf.longest_stale_time_s(first), 2)
+        self.longest_stale_s[fault_name] = round(self.blf.longest_stale_time_s(first), 2)
 
     def kill_and_restart_first_node(self) -> None:
         """Kill the first node's supervisor and its children, then restart the node."""
@@ -143,13 +143,13 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]
     report = {
         "calls": run.counters.answered,
         "notified": run.blf.notified,
-        "longest_s": run.longest_s,
+        "longest_s": run.longest_stale_s,
         "lit": lit,
         "wrong": len(run.blf.stale),
         "internal_errors": internal,
         "failures": failures[:10],
     }
-    late = max(run.longest_s.values()) > args.bar
+    late = max(run.longest_stale_s.values()) > args.bar
     return report, not (late or lit or run.blf.stale or internal or failures)
 
 

@@ -67,7 +67,7 @@ options_ping_interval = 10
 delete_delay = 2
 cdr_file = "cdr.jsonl"
 """
-NO_ACK_PATIENCE_S = 3.0
+NO_ACK_TIMEOUT_S = 3.0
 
 
 @dataclass(frozen=True)
@@ -105,11 +105,11 @@ class ScriptedCallee(Callee):
         phone_socket: SharedPhoneSocket,
         counters: TrafficCounters,
         rng: random.Random,
-        release: asyncio.Event,
+        hang_up_event: asyncio.Event,
         spread: float,
     ) -> None:
         super().__init__(phone_socket, counters, rng)
-        self.release, self.spread = release, spread
+        self.hang_up_event, self.spread = hang_up_event, spread
 
     def handle(self, packet: Packet) -> None:
         call = self.calls.get(packet.get("call-id"))
@@ -123,14 +123,14 @@ class ScriptedCallee(Callee):
             call.last_response = build_response(
                 self.phone_socket, call.invite, "200 OK", call.id, SDP
             )
-            for _ in range(int(NO_ACK_PATIENCE_S / T1)):
+            for _ in range(int(NO_ACK_TIMEOUT_S / T1)):
                 self.phone_socket.send(call.last_response)
                 await asyncio.sleep(T1)
             await self.hang_up(call)
             return
         await self.send_final_response(call, FAILURES.get(call.kind, "200 OK"))
         if call.kind == "callee":
-            await self.release.wait()
+            await self.hang_up_event.wait()
             await asyncio.sleep(self.rng.uniform(0.0, self.spread))
             await self.hang_up(call)
 
@@ -146,7 +146,7 @@ class Caller(OutgoingCall):
         self, phone_socket: SharedPhoneSocket, user: str, kind: str, callee: ScriptedCallee
     ) -> None:
         super().__init__(phone_socket, user, kind, callee.counters, callee.rng)
-        self.release, self.spread = callee.release, callee.spread
+        self.hang_up_event, self.spread = callee.hang_up_event, callee.spread
 
     async def await_final_response(self, patience: float = 100.0) -> None:
         await super().await_final_response(patience)
@@ -164,7 +164,7 @@ class Caller(OutgoingCall):
             self.record_failure("nobody has hung up")
 
     async def wait_call_duration(self) -> None:
-        await self.release.wait()
+        await self.hang_up_event.wait()
         await asyncio.sleep(self.rng.uniform(0.0, self.spread))
 
 
@@ -176,8 +176,8 @@ class CallEndingsRun:
         self.rng = random.Random(args.seed)
         self.counters = TrafficCounters()
         self.calls: list[Caller] = []
-        self.peak: dict[str, Any] = {}
-        self.killed = 0
+        self.peak_counts: dict[str, Any] = {}
+        self.killed_workers = 0
 
     async def run_calls(self) -> None:
         address = (self.server.host, self.server.port)
@@ -194,8 +194,8 @@ class CallEndingsRun:
             for _ in range(16)
         ]
         users = [
-            Registrant(f"callee{i}", one.phone_socket, self.counters)
-            for i, one in enumerate(callees)
+            Registrant(f"callee{i}", registrant.phone_socket, self.counters)
+            for i, registrant in enumerate(callees)
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
         kinds = self.args.endings.split(",")
@@ -223,19 +223,19 @@ class CallEndingsRun:
 
     def record_peak(self) -> None:
         """Record the dialog and profile counts while all calls are up."""
-        self.peak = {
+        self.peak_counts = {
             "dialogs": self.server.statistics("dialog:active_dialogs", "dialog:early_dialogs"),
             "profile": self.server.ctl("profile_get_size", profile="all")["Profile"]["count"],
         }
 
     async def kill_workers_in_turn(self) -> None:
         """Kill workers one at a time, each only after the previous one has been replaced."""
-        while self.killed < self.args.kills:
+        while self.killed_workers < self.args.kills:
             await asyncio.sleep(self.rng.uniform(0.02, 2 * self.args.pause))
             alive = self.server.worker_pids()
             if len(alive) == self.server.workers:
                 os.kill(self.rng.choice(alive), signal.SIGKILL)
-                self.killed += 1
+                self.killed_workers += 1
 
 
 def read_cdrs(folder: Path) -> list[dict[str, Any]]:
@@ -295,9 +295,9 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
     report = {
         "seed": args.seed,
         "calls": args.calls,
-        "kills": run.killed,
+        "kills": run.killed_workers,
         "seconds": round(time.monotonic() - began, 1),
-        "peak": run.peak,
+        "peak": run.peak_counts,
         "streams_left": len(streams),
         **found,
         "statistics": counted,

@@ -74,7 +74,7 @@ class TlsPhone:
     def __init__(self, number: int, port: int) -> None:
         self.number, self.port = number, port
         self.address = f"s{number}.invalid"
-        self.local = f"127.0.{1 + number // 10_000}.1"
+        self.local_address = f"127.0.{1 + number // 10_000}.1"
         self.reader: asyncio.StreamReader | None = None
         self.writer: asyncio.StreamWriter | None = None
         self.cseq = 0
@@ -82,7 +82,7 @@ class TlsPhone:
 
     async def connect(self, context: ssl.SSLContext | None) -> None:
         self.reader, self.writer = await asyncio.open_connection(
-            "127.0.0.1", self.port, ssl=context, local_addr=(self.local, 0), limit=8_192
+            "127.0.0.1", self.port, ssl=context, local_addr=(self.local_address, 0), limit=8_192
         )
 
     async def register(self) -> float:
@@ -90,25 +90,25 @@ class TlsPhone:
         assert self.reader is not None
         assert self.writer is not None
         self.cseq += 1
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         self.writer.write(
             build_register_for_transport(self, f"s{self.number}", "TLS", self.cseq).encode()
         )
         answer = await asyncio.wait_for(self.reader.readuntil(b"\r\n\r\n"), WAIT_TIMEOUT_S)
         if not answer.startswith(b"SIP/2.0 200"):
             raise AssertionError(answer.decode(errors="replace"))
-        return time.perf_counter() - begun
+        return time.perf_counter() - started_at
 
     async def register_with_retries(
         self,
         context: ssl.SSLContext,
         retry_interval_s: float,
-        turn: asyncio.Semaphore | None = None,
+        concurrency_limit: asyncio.Semaphore | None = None,
     ) -> None:
         """Connect and register, retrying until it succeeds."""
         while True:
             try:
-                async with turn or contextlib.nullcontext():
+                async with concurrency_limit or contextlib.nullcontext():
                     await self.connect(context)
                 await self.register()
                 return
@@ -157,12 +157,12 @@ async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) 
     await connect_and_register(phones)
     idle = streams_memory_bytes(server)
 
-    def done(what: str) -> int:  # uses counters, because the log is rate-limited
-        return server.statistics(what)[f"sipherd:{what}"]
+    def done(name: str) -> int:  # uses counters, because the log is rate-limited
+        return server.statistics(name)[f"sipherd:{name}"]
 
-    before, begun, worked = 0, time.monotonic(), processes.tree_cpu_seconds(server.pid)
+    before, started_at, worked = 0, time.monotonic(), processes.tree_cpu_seconds(server.pid)
     number = 0
-    while number < args.times and time.monotonic() - begun < 60 * args.minutes:
+    while number < args.times and time.monotonic() - started_at < 60 * args.minutes:
         number += 1
         if number % RELOADS_PER_CERTIFICATE == 0:
             generate_certificate(server.directory)
@@ -170,7 +170,7 @@ async def run_reload_test(server: Sipherd, port: int, args: argparse.Namespace) 
         await wait_for_count(server, partial(done, "reloads"), number)
         # measure after the first reload, whose memory is never freed
         before = before or streams_memory_bytes(server)
-    took, worked = time.monotonic() - begun, processes.tree_cpu_seconds(server.pid) - worked
+    took, worked = time.monotonic() - started_at, processes.tree_cpu_seconds(server.pid) - worked
     after = streams_memory_bytes(server)
     server.process.send_signal(signal.SIGUSR2)  # type: ignore[union-attr]
     await wait_for_count(server, partial(done, "upgrades"), 1)
@@ -207,12 +207,12 @@ def run_storm_phones(port: int, first: int, count: int) -> int:
 
 async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.Namespace) -> Report:
     trial = [TlsPhone(args.phones + number, port) for number in range(500)]
-    begun = time.monotonic()
+    started_at = time.monotonic()
     await connect_and_register(trial)
-    rate = len(trial) / (time.monotonic() - begun)
+    rate = len(trial) / (time.monotonic() - started_at)
     share, loop = args.phones // STORM_PROCESSES, asyncio.get_running_loop()
     with ProcessPoolExecutor(STORM_PROCESSES, multiprocessing.get_context("spawn")) as pool:
-        begun = time.monotonic()
+        started_at = time.monotonic()
         resets = sum(
             await asyncio.gather(
                 *(
@@ -221,7 +221,7 @@ async def run_connection_storm_test(server: Sipherd, port: int, args: argparse.N
                 )
             )
         )
-        took = time.monotonic() - begun
+        took = time.monotonic() - started_at
     return {
         "phones": share * STORM_PROCESSES,
         "seconds": round(took, 1),
@@ -235,13 +235,13 @@ async def run_slow_client_test(server: Sipherd, port: int, args: argparse.Namesp
     phones = [TlsPhone(args.phones + number, port) for number in range(200)]
     await connect_and_register(phones)
     quiet = sorted([await phone.register() for phone in phones])
-    strangers = [TlsPhone(number, port) for number in range(args.phones)]
+    tls_phones = [TlsPhone(number, port) for number in range(args.phones)]
     hello = b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"
-    for number, stranger in enumerate(strangers):
-        await stranger.connect(None)
-        assert stranger.writer is not None
-        stranger.writer.write(hello if number % 2 else hello[:1])
-    begun = time.monotonic()
+    for number, tls_phone in enumerate(tls_phones):
+        await tls_phone.connect(None)
+        assert tls_phone.writer is not None
+        tls_phone.writer.write(hello if number % 2 else hello[:1])
+    started_at = time.monotonic()
     busy = sorted([await phone.register() for phone in phones for _ in range(5)])
     newcomer = TlsPhone(2 * args.phones, port)
     await newcomer.register_with_retries(insecure_tls_context(), 0.5)
@@ -250,7 +250,7 @@ async def run_slow_client_test(server: Sipherd, port: int, args: argparse.Namesp
         "median_ms_before": round(1_000 * quiet[len(quiet) // 2], 2),
         "median_ms": round(1_000 * busy[len(busy) // 2], 2),
         "p99_ms": round(1_000 * busy[len(busy) * 99 // 100], 2),
-        "newcomer_s": round(time.monotonic() - begun, 1),
+        "newcomer_s": round(time.monotonic() - started_at, 1),
         "ok": busy[len(busy) // 2] < 2 * quiet[len(quiet) // 2] + 0.002,
     }
 
@@ -279,8 +279,8 @@ async def run_silent_trunk_test(server: Sipherd, port: int, _args: argparse.Name
     words = ("tls_median_ms", "tls_p99_ms", "udp_median_ms", "udp_p99_ms")
     return {
         "trunks": SILENT_TRUNK_COUNT,
-        "before": {word: round(1_000 * each, 2) for word, each in zip(words, before, strict=True)},
-        "meanwhile": {word: round(1_000 * each, 2) for word, each in zip(words, busy, strict=True)},
+        "before": {word: round(1_000 * item, 2) for word, item in zip(words, before, strict=True)},
+        "meanwhile": {word: round(1_000 * item, 2) for word, item in zip(words, busy, strict=True)},
         "ok": quick,
     }
 
@@ -309,11 +309,11 @@ async def measure_register_latency(
         loop, own = asyncio.get_running_loop(), sock.getsockname()[1]
         for number in range(ROUNDS):
             times[0].append(await phones[number % len(phones)].register())
-            begun = time.perf_counter()
+            started_at = time.perf_counter()
             sock.send(build_register("by-udp", own, cseq=number + 1))
             answer = await asyncio.wait_for(loop.sock_recv(sock, 4_096), WAIT_TIMEOUT_S)
             assert answer.startswith(b"SIP/2.0 200"), answer
-            times[1].append(time.perf_counter() - begun)
+            times[1].append(time.perf_counter() - started_at)
             await asyncio.sleep(0.001)
     tls, udp = map(sorted, times)
     at = ROUNDS * 99 // 100
@@ -330,15 +330,17 @@ TEST_BY_NAME = {
 
 def run(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]:
     """Start a server, run the selected test, and return the report and whether it passed."""
-    most = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
     generate_certificate(folder)
     port = free_port()
     listen = {"tls": [f"127.0.0.1:{port}"]}
     bounds = "connections = 100_000\n"
     if args.run == "storm":  # more connections than one process has descriptors for
-        holds = most - SPARE_DESCRIPTORS
-        bounds = f"connections = {holds}\nprocesses = {1 + args.phones // holds}\n"
+        max_connections = hard_limit - SPARE_DESCRIPTORS
+        bounds = (
+            f"connections = {max_connections}\nprocesses = {1 + args.phones // max_connections}\n"
+        )
     server = Sipherd(folder, streams=listen, settings=SETTINGS + bounds, capacity=3 * args.phones)
     server.start()
     try:

@@ -43,7 +43,7 @@ def record_confirmation(
 
 
 def run_kill_round(
-    death: int,
+    round_number: int,
     rng: random.Random,
     server: MariaDb,
     node: Node,
@@ -54,11 +54,11 @@ def run_kill_round(
     victim = rng.choice(["MariaDB", "sipherd", "both"])
     steady = [f"steady{number}" for number in range(USER_COUNT // 2)]
     for user in steady:  # so that the next REGISTER is a plain refresh
-        assert phone.try_register(user, cseq=2 * death + 1) == 200
-    users = steady + [f"d{death}n{number}" for number in range(USER_COUNT // 2)]
+        assert phone.try_register(user, cseq=2 * round_number + 1) == 200
+    users = steady + [f"d{round_number}n{number}" for number in range(USER_COUNT // 2)]
     rng.shuffle(users)
     for user in users:
-        phone.send(build_register(user, phone.port, cseq=2 * death + 2))
+        phone.send(build_register(user, phone.port, cseq=2 * round_number + 2))
     for _ in range(rng.randrange(1, USER_COUNT - 10)):  # kill in the middle of the burst
         assert record_confirmation(phone, confirmed_cseqs)
     time.sleep(rng.random() * 0.002)
@@ -90,21 +90,23 @@ def main() -> int:
         node = Node(folder, f'urls = ["{url}"]\n{STORAGE_MODE_TOML}')
         node.file.write_text(node.file.read_text().replace("= 2000", "= 20000"))
         node.start()
-        place = ("127.0.0.1", node.port)
-        phone = Phone("durable", place)
-        for death in range(arguments.deaths):
-            victim = run_kill_round(death, chance, server, node, phone, promised)
+        destination = ("127.0.0.1", node.port)
+        phone = Phone("durable", destination)
+        for index in range(arguments.deaths):
+            victim = run_kill_round(index, chance, server, node, phone, promised)
             found = server.sql("SELECT username, cseq FROM location", "durability").split()
             held = dict(zip(found[::2], map(int, found[1::2]), strict=True))
             missing = [user for user, cseq in promised.items() if held.get(user, 0) < cseq]
             if missing:
-                print(f"death {death} ({victim}): promised and lost: {sorted(missing)[:5]}")
+                print(f"death {index} ({victim}): promised and lost: {sorted(missing)[:5]}")
                 return 1
             if victim != "MariaDB":
                 node.start()
             phone.discard_received()
-            with Phone("other", place) as other:
-                wait_for(lambda to=other, who=f"after{death}": to.try_register(who) == 200, 60)
+            with Phone("other", destination) as other:
+                wait_for(
+                    lambda to=other, username=f"after{index}": to.try_register(username) == 200, 60
+                )
         print(f"{arguments.deaths} deaths, {len(promised)} phones promised, all kept")
     finally:
         if node is not None:

@@ -54,7 +54,7 @@ from proxy.errors import ExitStatus
 # Scenarios: the processes in which system calls fail, and what the server is doing meanwhile.
 
 
-UNREACHABLE_CALL_NUMBER: Final = 1 << 60  # a call number that is never reached
+UNREACHABLE_OCCURRENCE: Final = 1 << 60  # a call number that is never reached
 DEADLINE_S: Final = 15.0
 NEW_WORKERS_TIMEOUT_S: Final = 60.0  # includes 30 s for a worker that never starts
 USER_COUNT: Final = 6
@@ -101,22 +101,24 @@ class SyscallFaultScenario:
     perform_action: Callable[[FaultBench], bool]  # returns True if the action succeeded completely
     uses_database: bool = False
 
-    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> FaultOutcome:
+    def run_with_fault(self, bench: FaultBench, syscall: str, occurrence: int) -> FaultOutcome:
         """Run the scenario with one failing call and check that the server recovers."""
         bench.ensure_running(self.uses_database)
-        self._act(bench, call, number, outcome := FaultOutcome())
+        self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultOutcome())
         bench.check_recovery(outcome)
         return outcome
 
     def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
         """Run the scenario without faults and return the count of each system call."""
         bench.ensure_running(self.uses_database)
-        self._act(bench, "", UNREACHABLE_CALL_NUMBER, FaultOutcome())
+        self._perform_action_with_fault(bench, "", UNREACHABLE_OCCURRENCE, FaultOutcome())
         return bench.faults.call_counts
 
-    def _act(self, bench: FaultBench, call: str, number: int, outcome: FaultOutcome) -> None:
+    def _perform_action_with_fault(
+        self, bench: FaultBench, syscall: str, occurrence: int, outcome: FaultOutcome
+    ) -> None:
         bench.mark_log_position()
-        bench.faults.inject(call, number)
+        bench.faults.inject(syscall, occurrence)
         bench.faults.target_pids(self.target_pids(bench))
         outcome.refused = not self.perform_action(bench)
         bench.faults.stop()
@@ -169,16 +171,16 @@ def add_and_remove_worker(bench: FaultBench) -> bool:
     return signal_and_await_new_workers(bench, signal.SIGTTOU)
 
 
-def signal_and_await_new_workers(bench: FaultBench, number: int) -> bool:
+def signal_and_await_new_workers(bench: FaultBench, signal_number: int) -> bool:
     """Send a signal and return True if the new generation of workers starts."""
     before = set(bench.worker_pids())
     # not len(before), because a worker may be restarting
-    wanted = WORKERS + (number == signal.SIGTTIN)
-    bench.current_server.signal(number)
+    expected = WORKERS + (signal_number == signal.SIGTTIN)
+    bench.current_server.signal(signal_number)
     deadline = time.monotonic() + NEW_WORKERS_TIMEOUT_S
     while time.monotonic() < deadline and not bench.current_server.has_ended():
         now = set(bench.worker_pids())
-        if len(now) == wanted and not now & before:
+        if len(now) == expected and not now & before:
             return True
         if ": new workers aborted " in bench.log_since_mark():
             return False
@@ -205,12 +207,12 @@ def register_with_db_commit(bench: FaultBench) -> bool:
 
 def run_control_commands(bench: FaultBench) -> bool:
     """Run some control commands and return True if all succeed."""
-    asked = [
+    scenarios = [
         bench.run_control_command("ul_dump", {}),
         bench.run_control_command("get_statistics", {"statistics": ["all"]}),
         bench.run_control_command("ps", {}),
     ]
-    return None not in asked
+    return None not in scenarios
 
 
 @dataclass(frozen=True)
@@ -220,13 +222,13 @@ class StartScenario(SyscallFaultScenario):
     fault_target: str = "itself"
     is_restart_after_kill: bool = False
 
-    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> FaultOutcome:
+    def run_with_fault(self, bench: FaultBench, syscall: str, occurrence: int) -> FaultOutcome:
         """Make one call fail during startup; if the start fails, try once more."""
         outcome = FaultOutcome()
         server = bench.new_server(
             self.uses_database, bench.killed_server_files() if self.is_restart_after_kill else None
         )
-        bench.faults.inject(call, number)
+        bench.faults.inject(syscall, occurrence)
         server.start_without_waiting(self.fault_target)
         up = server.wait_until_running(START_TIMEOUT_S)
         bench.faults.stop()
@@ -238,10 +240,10 @@ class StartScenario(SyscallFaultScenario):
             if not server.wait_until_running(START_TIMEOUT_S):
                 outcome.problems.append("the next start failed as well")
         seen = len(outcome.problems)
-        bench.check_recovery(later := FaultOutcome())
-        outcome.problems += later.problems
-        outcome.deaths = later.deaths
-        outcome.log = server.log.splitlines() if seen else later.log
+        bench.check_recovery(fault_outcome := FaultOutcome())
+        outcome.problems += fault_outcome.problems
+        outcome.deaths = fault_outcome.deaths
+        outcome.log = server.log.splitlines() if seen else fault_outcome.log
         bench.discard_server()
         return outcome
 
@@ -261,7 +263,7 @@ class StartScenario(SyscallFaultScenario):
         server = bench.new_server(
             self.uses_database, bench.killed_server_files() if self.is_restart_after_kill else None
         )
-        bench.faults.inject("", UNREACHABLE_CALL_NUMBER)
+        bench.faults.inject("", UNREACHABLE_OCCURRENCE)
         server.start_without_waiting(self.fault_target)
         server.wait_until_running(START_TIMEOUT_S)
         bench.discard_server()
@@ -272,10 +274,10 @@ class StartScenario(SyscallFaultScenario):
 class StopScenario(SyscallFaultScenario):
     """A shutdown with faults, after which a restarted server must have all the data."""
 
-    def run_with_fault(self, bench: FaultBench, call: str, number: int) -> FaultOutcome:
+    def run_with_fault(self, bench: FaultBench, syscall: str, occurrence: int) -> FaultOutcome:
         """Make one call fail during shutdown, restart the server and check its data."""
         server = bench.ensure_running(self.uses_database)
-        self._act(bench, call, number, outcome := FaultOutcome())
+        self._perform_action_with_fault(bench, syscall, occurrence, outcome := FaultOutcome())
         problems = outcome.problems
         if outcome.refused:
             problems.append(f"it ended with status {server.exit_status}")
@@ -287,8 +289,8 @@ class StopScenario(SyscallFaultScenario):
         server.start_without_waiting()
         if not server.wait_until_running(START_TIMEOUT_S):
             problems.append("the next start failed")
-        bench.check_recovery(later := FaultOutcome())
-        problems += later.problems
+        bench.check_recovery(fault_outcome := FaultOutcome())
+        problems += fault_outcome.problems
         return outcome
 
     def count_system_calls(self, bench: FaultBench) -> dict[str, int]:
@@ -354,53 +356,61 @@ class FaultInjectionRun:
 
     def __init__(self, bench: FaultBench, rng: random.Random) -> None:
         self.bench, self.rng = bench, rng
-        self.tried: Counter[str] = Counter()
-        self.hit: Counter[str] = Counter()
-        self.refused: Counter[str] = Counter()
-        self.deaths: Counter[str] = Counter()
+        self.injected_count: Counter[str] = Counter()
+        self.reached_count: Counter[str] = Counter()
+        self.rejected_count: Counter[str] = Counter()
+        self.crashes: Counter[str] = Counter()
         self.failures: list[dict[str, Any]] = []
 
-    def inject_one_fault(self, scenario: SyscallFaultScenario, call: str, number: int) -> bool:
+    def inject_one_fault(
+        self, scenario: SyscallFaultScenario, syscall: str, occurrence: int
+    ) -> bool:
         """Inject one fault and return True if the call was reached."""
-        outcome = scenario.run_with_fault(self.bench, call, number)
-        self.tried[scenario.name] += 1
-        self.hit[scenario.name] += outcome.failed
-        self.refused[scenario.name] += outcome.refused
-        self.deaths[scenario.name] += outcome.deaths
+        outcome = scenario.run_with_fault(self.bench, syscall, occurrence)
+        self.injected_count[scenario.name] += 1
+        self.reached_count[scenario.name] += outcome.failed
+        self.rejected_count[scenario.name] += outcome.refused
+        self.crashes[scenario.name] += outcome.deaths
         if outcome.problems:
-            fault = {"scenario": scenario.name, "call": call, "number": number}
+            fault = {"scenario": scenario.name, "call": syscall, "number": occurrence}
             self.failures.append({**fault, "problems": outcome.problems, "log": outcome.log[-8:]})
             print(json.dumps(self.failures[-1], indent=1), file=sys.stderr, flush=True)
             self.bench.discard_server()
         return outcome.failed
 
     def fail_each_occurrence(
-        self, scenario: SyscallFaultScenario, call: str, call_count: int, args: argparse.Namespace
+        self,
+        scenario: SyscallFaultScenario,
+        syscall: str,
+        call_count: int,
+        args: argparse.Namespace,
     ) -> None:
         """Make each occurrence of one system call fail in turn, in one scenario."""
         misses = 0
         for number in range(1, args.upto + 1):
-            misses = 0 if self.inject_one_fault(scenario, call, number) else misses + 1
+            misses = 0 if self.inject_one_fault(scenario, syscall, number) else misses + 1
             if misses >= MAX_UNREACHED_IN_A_ROW:
                 return
         beyond = range(args.upto + 1, call_count + 1)
         for number in self.rng.sample(beyond, min(args.beyond, len(beyond))):
-            self.inject_one_fault(scenario, call, number)
+            self.inject_one_fault(scenario, syscall, number)
 
     def count_syscalls_per_scenario(
-        self, words: list[str]
+        self, name_filters: list[str]
     ) -> dict[tuple[SyscallFaultScenario, str], int]:
-        """Return the count of each system call in each scenario that `words` selects."""
+        """Return the count of each system call in each scenario that `name_filters` selects."""
         found: dict[tuple[SyscallFaultScenario, str], int] = {}
         for scenario in SCENARIOS:
-            names = {call: f"{scenario.name} {call}" for call in ERRNO_BY_SYSCALL}
-            wanted = [
-                call
-                for call in ERRNO_BY_SYSCALL
-                if any(word in names[call] for word in words or [""])
+            names = {syscall: f"{scenario.name} {syscall}" for syscall in ERRNO_BY_SYSCALL}
+            expected = [
+                syscall
+                for syscall in ERRNO_BY_SYSCALL
+                if any(word in names[syscall] for word in name_filters or [""])
             ]
-            counts = scenario.count_system_calls(self.bench) if wanted else {}
-            found.update({(scenario, call): counts[call] for call in wanted if counts[call]})
+            counts = scenario.count_system_calls(self.bench) if expected else {}
+            found.update(
+                {(scenario, syscall): counts[syscall] for syscall in expected if counts[syscall]}
+            )
         return found
 
     def inject_random_faults(
@@ -409,21 +419,21 @@ class FaultInjectionRun:
         """Inject random faults, with every (scenario, call) pair equally likely."""
         pairs = sorted(call_counts, key=lambda pair: (pair[0].name, pair[1]))
         for _ in range(args.sample):
-            scenario, call = self.rng.choice(pairs)
+            scenario, syscall = self.rng.choice(pairs)
             self.inject_one_fault(
-                scenario, call, self.rng.randint(1, min(call_counts[scenario, call], 2_000))
+                scenario, syscall, self.rng.randint(1, min(call_counts[scenario, syscall], 2_000))
             )
 
     def run_all_series(
         self, call_counts: dict[tuple[SyscallFaultScenario, str], int], args: argparse.Namespace
     ) -> None:
         """Run all selected series and print a line for each."""
-        for (scenario, call), seen in call_counts.items():
-            began, before = time.monotonic(), self.tried[scenario.name]
-            self.fail_each_occurrence(scenario, call, seen, args)
-            tried = self.tried[scenario.name] - before
+        for (scenario, syscall), seen in call_counts.items():
+            began, before = time.monotonic(), self.injected_count[scenario.name]
+            self.fail_each_occurrence(scenario, syscall, seen, args)
+            tried = self.injected_count[scenario.name] - before
             print(
-                f"{scenario.name}: {call} ({seen} seen): {tried} tried in "
+                f"{scenario.name}: {syscall} ({seen} seen): {tried} tried in "
                 f"{time.monotonic() - began:.1f} s; {len(self.failures)} failures so far",
                 file=sys.stderr,
                 flush=True,
@@ -449,16 +459,16 @@ def run(args: argparse.Namespace, folder: Path) -> dict[str, Any]:
     return {
         "seed": args.seed,
         "seconds": round(time.monotonic() - began, 1),
-        "tried": sum(run.tried.values()),
-        "failed_calls": sum(run.hit.values()),
+        "tried": sum(run.injected_count.values()),
+        "failed_calls": sum(run.reached_count.values()),
         "by_scenario": {
             name: {
-                "tried": run.tried[name],
-                "failed_calls": run.hit[name],
-                "refused": run.refused[name],
-                "replaced": run.deaths[name],
+                "tried": run.injected_count[name],
+                "failed_calls": run.reached_count[name],
+                "refused": run.rejected_count[name],
+                "replaced": run.crashes[name],
             }
-            for name in run.tried
+            for name in run.injected_count
         },
         "failure_count": len(run.failures),
         "failures": run.failures[:20],

@@ -161,12 +161,12 @@ class FailoverNode(Sipherd):
     def dialog_counts(self) -> dict[str, Any]:
         """Return the node's dialog list summary, dialog counters and profile size."""
         dialogs = self.ctl("dlg_list")
-        states = Counter(one["state"] for one in dialogs["Dialogs"])
+        states = Counter(dialog["state"] for dialog in dialogs["Dialogs"])
         counts = self.statistics("dialog:active_dialogs", "dialog:early_dialogs")
         return {
             "dialogs": len(dialogs["Dialogs"]),
             "states": {str(state): count for state, count in sorted(states.items())},
-            "up": sorted(one["callid"] for one in dialogs["Dialogs"] if one["state"] < 5),
+            "up": sorted(dialog["callid"] for dialog in dialogs["Dialogs"] if dialog["state"] < 5),
             "active": counts["dialog:active_dialogs"],
             "early": counts["dialog:early_dialogs"],
             "profile": self.ctl("profile_get_size", profile="all")["Profile"]["count"],
@@ -207,8 +207,8 @@ class FailoverRun:
             for _ in range(8)
         ]
         users = [
-            Registrant(f"callee{i}", one.phone_socket, self.counters)
-            for i, one in enumerate(phones)
+            Registrant(f"callee{i}", registrant.phone_socket, self.counters)
+            for i, registrant in enumerate(phones)
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
         deck = [kind for kind, share in CALL_KIND_WEIGHTS.items() for _ in range(share)]
@@ -257,7 +257,7 @@ class FailoverRun:
             live = sum(call.is_up and not call.hung_up.is_set() for call in self.calls)
             after = await asyncio.to_thread(self.counts_by_node, nodes)
             self.observations |= {"live": live, "after": after}
-            if all(one["dialogs"] == one["profile"] == live for one in after.values()):
+            if all(counts["dialogs"] == counts["profile"] == live for counts in after.values()):
                 return
 
     def counts_by_node(self, nodes: list[FailoverNode]) -> dict[int, dict[str, Any]]:
@@ -303,12 +303,12 @@ def check_call_endings(run: FailoverRun) -> dict[str, Any]:
     time.sleep(0.5)  # give duplicates time to appear
     lines = records()
     by_call = Counter(line["call_id"] for line in lines)
-    told = {line["call_id"]: (line["reason"], line["code"]) for line in lines}
+    outcomes = {line["call_id"]: (line["reason"], line["code"]) for line in lines}
     wrong = [
-        (call.call_id, by_call[call.call_id], told.get(call.call_id))
+        (call.call_id, by_call[call.call_id], outcomes.get(call.call_id))
         for call in run.calls
         if by_call[call.call_id] != 1
-        or told[call.call_id] != CDR_REASON_BY_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
+        or outcomes[call.call_id] != CDR_REASON_BY_KIND.get(call.kind, CDR_REASON_CALLER_BYE)
     ]
     return {
         "left": second.dialog_counts(),
@@ -323,11 +323,11 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
     began = time.monotonic()
     with NamespaceNetwork() as network:
         folders = [folder / name for name in ("first", "second")]
-        for each in folders:
-            each.mkdir()
+        for item in folders:
+            item.mkdir()
         first, second = (
-            FailoverNode(network, each, number, args.calls, args.lifetime)
-            for number, each in enumerate(folders, 1)
+            FailoverNode(network, item, number, args.calls, args.lifetime)
+            for number, item in enumerate(folders, 1)
         )
         network.move_virtual_ip(1)
         with first, second:
@@ -358,8 +358,8 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
     }
     same = before[1] == before[2] and before[1]["profile"] == args.calls
     counted = all(
-        one["profile"] == one["dialogs"] == one["active"] == run.observations["live"]
-        for one in run.observations["after"].values()
+        counts["profile"] == counts["dialogs"] == counts["active"] == run.observations["live"]
+        for counts in run.observations["after"].values()
     )
     left = found["left"]
     nothing_left = not (left["dialogs"] or left["active"] or left["early"] or left["profile"])

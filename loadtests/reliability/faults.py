@@ -64,15 +64,15 @@ class RegisterOperation:
     cseq: int
     adds_binding: bool
     node: int
-    at: float
+    sent_at: float
 
 
 class RecordingRegistrant(Registrant):
     """A phone that records the outcome of each of its REGISTERs."""
 
-    def __init__(self, user: str, phone_socket: SharedPhoneSocket, home: int) -> None:
+    def __init__(self, user: str, phone_socket: SharedPhoneSocket, home_node: int) -> None:
         super().__init__(user, phone_socket, TrafficCounters())
-        self.home = home
+        self.home_node = home_node
         self.confirmed: RegisterOperation | None = None
         self.unanswered: list[RegisterOperation] = []  # timed out since the last confirmed one
         self.history: list[str] = []
@@ -82,12 +82,13 @@ class RecordingRegistrant(Registrant):
         operation = RegisterOperation(self.cseq + 1, adds_binding, node, time.time())
         answer = await self.send_register(EXPIRES if adds_binding else 0, WAIT_TIMEOUT_S, address)
         status = answer.status if answer else 0
-        self._note(operation, status)
+        self._record_outcome(operation, status)
         return status == 200
 
-    def _note(self, operation: RegisterOperation, status: int) -> None:
+    def _record_outcome(self, operation: RegisterOperation, status: int) -> None:
         self.history.append(
-            f"{operation.at % 1000:.3f} {'+' if operation.adds_binding else '-'}{operation.cseq}"
+            f"{operation.sent_at % 1000:.3f} "
+            f"{'+' if operation.adds_binding else '-'}{operation.cseq}"
             f" at {operation.node}: {status}"
         )
         if status == 200:
@@ -101,7 +102,7 @@ class RecordingRegistrant(Registrant):
         sure = self.confirmed
         if sure is None:
             return "well"
-        allowed = {(each.cseq if each.adds_binding else None) for each in (sure, *self.unanswered)}
+        allowed = {(item.cseq if item.adds_binding else None) for item in (sure, *self.unanswered)}
         if cseq in allowed:
             return "well"
         return "lost" if sure.adds_binding else "resurrected"
@@ -113,8 +114,8 @@ class RegistrationLoad:
     def __init__(self, places: dict[int, NodeAddress], seed: int, roaming: bool) -> None:
         self.node_addresses, self.phones_use_any_node = places, roaming
         self.rng = random.Random(seed)
-        self.telephones: list[RecordingRegistrant] = []
-        self.acknowledged = self.refused = self.unanswered = 0
+        self.phones: list[RecordingRegistrant] = []
+        self.acknowledged = self.rejected = self.unanswered = 0
         self.stopped = asyncio.Event()
 
     async def create_and_register_phones(self, quiet: int, busy: int) -> None:
@@ -127,19 +128,19 @@ class RegistrationLoad:
         for number in range(quiet + busy):
             kind = "quiet" if number < quiet else "busy"
             home = nodes[number % len(nodes)]
-            self.telephones.append(RecordingRegistrant(f"{kind}{number}", lines[number % 8], home))
-        for start in range(0, len(self.telephones), BATCH_SIZE):
-            some = self.telephones[start : start + BATCH_SIZE]
+            self.phones.append(RecordingRegistrant(f"{kind}{number}", lines[number % 8], home))
+        for start in range(0, len(self.phones), BATCH_SIZE):
+            batch = self.phones[start : start + BATCH_SIZE]
             await asyncio.gather(
-                *(self._register_and_count(each, True, each.home) for each in some)
+                *(self._register_and_count(item, True, item.home_node) for item in batch)
             )
 
     async def run(self) -> None:
         """Run each busy phone at its own pace, in waves, until stopped."""
-        busy = [each for each in self.telephones if each.user.startswith("busy")]
-        await asyncio.gather(*(self._run_phone(each) for each in busy))
+        busy = [item for item in self.phones if item.user.startswith("busy")]
+        await asyncio.gather(*(self._run_phone(item) for item in busy))
 
-    async def _run_phone(self, telephone: RecordingRegistrant) -> None:
+    async def _run_phone(self, phone: RecordingRegistrant) -> None:
         avoided = 0
         while not self.stopped.is_set():
             await asyncio.sleep(self.rng.uniform(0.1, 0.9))
@@ -147,30 +148,34 @@ class RegistrationLoad:
                 await asyncio.sleep(BURST_PERIOD_S - phase + self.rng.uniform(0, BURST_DURATION_S))
             if self.stopped.is_set():
                 return
-            node = telephone.home
+            node = phone.home_node
             if self.phones_use_any_node:
-                node = self.rng.choice([each for each in self.node_addresses if each != avoided])
-            done = await self._register_and_count(telephone, self.rng.random() < 0.6, node)
+                node = self.rng.choice(
+                    [
+                        node_address
+                        for node_address in self.node_addresses
+                        if node_address != avoided
+                    ]
+                )
+            done = await self._register_and_count(phone, self.rng.random() < 0.6, node)
             avoided = 0 if done else node
 
-    async def _register_and_count(
-        self, telephone: RecordingRegistrant, binds: bool, node: int
-    ) -> bool:
-        done = await telephone.register_at_node(binds, node, self.node_addresses[node])
+    async def _register_and_count(self, phone: RecordingRegistrant, binds: bool, node: int) -> bool:
+        done = await phone.register_at_node(binds, node, self.node_addresses[node])
         self.acknowledged += done
-        if telephone.unanswered:
+        if phone.unanswered:
             self.unanswered += 1
         elif not done:
-            self.refused += 1
+            self.rejected += 1
         return done
 
     def classify_bindings(self, contacts: dict[str, int]) -> dict[str, list[str]]:
         """Group the phones by whether one node's bindings are correct, lost or resurrected."""
         found: dict[str, list[str]] = {"well": [], "lost": [], "resurrected": []}
-        for each in self.telephones:
-            cseq = contacts.get(each.user)
-            tale = f"{each.user} has {cseq}: {'; '.join(each.history[-5:])}"
-            found[each.classify_binding(cseq)].append(tale)
+        for item in self.phones:
+            cseq = contacts.get(item.user)
+            description = f"{item.user} has {cseq}: {'; '.join(item.history[-5:])}"
+            found[item.classify_binding(cseq)].append(description)
         return found
 
 
@@ -196,8 +201,8 @@ class ScenarioRun:
         seed: int,
     ) -> None:
         self.scenario, self.links, self.nodes = scenario, links, nodes
-        places = {node.number: (node.host, SIP_PORT) for node in nodes}
-        self.load = RegistrationLoad(places, seed, scenario.phones_use_any_node)
+        addresses = {node.number: (node.host, SIP_PORT) for node in nodes}
+        self.load = RegistrationLoad(addresses, seed, scenario.phones_use_any_node)
 
     async def run_scenario(self, seconds: float) -> ScenarioResult:
         """Run the scenario under load and return the results."""
@@ -222,13 +227,13 @@ class ScenarioRun:
     def check_bindings(self) -> ScenarioResult:
         """Compare the nodes' bindings with what was confirmed to the phones."""
         verdicts = [self.load.classify_bindings(node.contact_cseq_by_user()) for node in self.nodes]
-        lost = {tale for each in verdicts for tale in each["lost"]}
-        back = {tale for each in verdicts for tale in each["resurrected"]}
+        lost = {description for verdict in verdicts for description in verdict["lost"]}
+        back = {description for verdict in verdicts for description in verdict["resurrected"]}
         logs = "".join(node.log for node in self.nodes)
         return {
             "acknowledged": self.load.acknowledged,
             "unanswered": self.load.unanswered,
-            "refused": self.load.refused,
+            "refused": self.load.rejected,
             "lost": len(lost),
             "resurrected": len(back),
             "tales": sorted(lost | back)[:8],

@@ -77,8 +77,8 @@ class GaleraNode(MariaDb):
     def __init__(self, folder: Path, address: str) -> None:
         super().__init__(folder)
         if os.geteuid() == 0:  # as root, rsync would write as the unprivileged default user
-            for place in (folder, *folder.rglob("*")):
-                shutil.chown(place, "mysql")
+            for path in (folder, *folder.rglob("*")):
+                shutil.chown(path, "mysql")
             self.user = ["--user=mysql"]
         self.replication_address = f"{address}:{free_port()}"
         self.sst_address = f"{address}:{free_port()}"
@@ -121,51 +121,51 @@ class GaleraCluster:
     """A Galera cluster with HAProxy balancing connections on `port`."""
 
     def __init__(self, folder: Path, size: int, idle_s: float = 3_600.0) -> None:
-        self.idle = round(idle_s * 1_000)
+        self.idle_timeout_s = round(idle_s * 1_000)
         folder.chmod(0o755)
         self.folder = folder
         self.port = free_port()
         self.nodes: list[GaleraNode] = []
         self.haproxy: subprocess.Popen[bytes] | None = None
-        for number in range(1, size + 1):
-            place = folder / f"node{number}"
-            place.mkdir()
-            self.nodes.append(GaleraNode(place, f"127.0.0.{10 + number}"))
+        for node_number in range(1, size + 1):
+            path = folder / f"node{node_number}"
+            path.mkdir()
+            self.nodes.append(GaleraNode(path, f"127.0.0.{10 + node_number}"))
 
     def start(self) -> None:
         """Start the nodes one after the other, then HAProxy."""
-        for number, node in enumerate(self.nodes):
-            node.set_cluster_peers([peer.replication_address for peer in self.nodes[:number]])
+        for node_number, node in enumerate(self.nodes):
+            node.set_cluster_peers([peer.replication_address for peer in self.nodes[:node_number]])
             node.start()
         servers = "\n".join(
-            f"    server node{number} 127.0.0.1:{node.port} check"
-            for number, node in enumerate(self.nodes, 1)
+            f"    server node{node_number} 127.0.0.1:{node.port} check"
+            for node_number, node in enumerate(self.nodes, 1)
         )
         file = self.folder / "haproxy.cfg"
         file.write_text(
             HAPROXY_CONFIG.format(
-                folder=self.folder, port=self.port, servers=servers, idle=self.idle
+                folder=self.folder, port=self.port, servers=servers, idle=self.idle_timeout_s
             )
         )
         with (self.folder / "haproxy.log").open("ab") as log:
             words = ["haproxy", "-db", "-f", str(file)]
             self.haproxy = subprocess.Popen(words, stdout=log, stderr=log)
         deadline = time.monotonic() + HAPROXY_START_TIMEOUT_S
-        while not self._is_open():
+        while not self._is_haproxy_listening():
             assert time.monotonic() < deadline, "haproxy does not listen"
             time.sleep(0.05)
 
-    def _is_open(self) -> bool:
+    def _is_haproxy_listening(self) -> bool:
         with socket.socket() as probe:
             return probe.connect_ex(("127.0.0.1", self.port)) == 0
 
-    def kill_node(self, number: int) -> None:
+    def kill_node(self, node_number: int) -> None:
         """Kill a node with SIGKILL."""
-        self.nodes[number].signal(signal.SIGKILL)
+        self.nodes[node_number].signal(signal.SIGKILL)
 
-    def restart_node(self, number: int) -> None:
+    def restart_node(self, node_number: int) -> None:
         """Restart a node, which catches up from the others."""
-        node = self.nodes[number]
+        node = self.nodes[node_number]
         node.set_cluster_peers(
             [peer.replication_address for peer in self.nodes if peer is not node]
         )
@@ -226,28 +226,28 @@ class ConflictingRegistrants:
 
     def __init__(self, nodes: list[Node], users: int) -> None:
         self.phones = [create_phone_for_node(node) for node in nodes]
-        self.users = [f"u{number}" for number in range(users)]
+        self.users = [f"u{node_number}" for node_number in range(users)]
         self.cseq = 0
         self.status_counts: Counter[int] = Counter()
         # (user, server) -> last CSeq that got a 200
         self.confirmed: dict[tuple[str, str], int] = {}
-        self.silence = self.longest = 0.0
+        self.last_response_at = self.longest_outage_s = 0.0
 
     def register_all_once(self) -> None:
         """Register all users at all servers at once and record the 200 responses."""
         self.cseq += 1
         for user in self.users:
-            for number, phone in enumerate(self.phones):
-                said = build_register(user, self.phones[0].port, cseq=self.cseq)
-                phone.send(said.replace(b"Call-ID: call-", b"Call-ID: server%d-" % number))
+            for node_number, phone in enumerate(self.phones):
+                register = build_register(user, self.phones[0].port, cseq=self.cseq)
+                phone.send(register.replace(b"Call-ID: call-", b"Call-ID: server%d-" % node_number))
         waiting, good = len(self.users) * len(self.phones), False
         began = time.monotonic()
         while waiting and (left := began + WAIT_TIMEOUT_S - time.monotonic()) > 0:
             for sock in select.select([phone.sock for phone in self.phones], [], [], left)[0]:
-                found = RESPONSE_PATTERN.match(sock.recv(65_535).decode())
-                if found is None:  # a NAT keepalive, sent because source port and Contact differ
+                match = RESPONSE_PATTERN.match(sock.recv(65_535).decode())
+                if match is None:  # a NAT keepalive, sent because source port and Contact differ
                     continue
-                status, server, user, cseq = found.groups()
+                status, server, user, cseq = match.groups()
                 self.status_counts[int(status)] += 1
                 waiting -= int(cseq) == self.cseq
                 if status == "200":
@@ -256,8 +256,8 @@ class ConflictingRegistrants:
         if waiting:
             self.status_counts[0] += waiting
         took = time.monotonic() - began
-        self.silence = 0.0 if good else self.silence + took
-        self.longest = max(self.longest, self.silence)
+        self.last_response_at = 0.0 if good else self.last_response_at + took
+        self.longest_outage_s = max(self.longest_outage_s, self.last_response_at)
 
     def run(self, seconds: float) -> int:
         """Run rounds for `seconds` and return their number."""
@@ -266,11 +266,11 @@ class ConflictingRegistrants:
             self.register_all_once()
         return self.cseq - before
 
-    def lost_registrations(self, cluster: GaleraCluster, alive: int) -> list[str]:
-        """Return the confirmed registrations whose row on database node `alive` is too old."""
+    def lost_registrations(self, cluster: GaleraCluster, live_node: int) -> list[str]:
+        """Return the confirmed registrations whose row on database node `live_node` is too old."""
         cluster.wait_synced()
         query = "SELECT username, callid, cseq FROM location"
-        lines = cluster.nodes[alive].sql(query, "sipherd").splitlines()
+        lines = cluster.nodes[live_node].sql(query, "sipherd").splitlines()
         rows = {user: (call_id, int(cseq)) for user, call_id, cseq in map(str.split, lines)}
         wrong = []
         for (user, server), cseq in self.confirmed.items():
@@ -292,9 +292,9 @@ def run_two_servers(folder: Path, url: str, mode: str) -> Iterator[list[Node]]:
     nodes = []
     try:
         for name in ("one", "two"):
-            place = folder / f"{mode}-{name}"
-            place.mkdir()
-            nodes.append(Node(place, f'urls = ["{url}"]\nmode = "{mode}"\nwait_seconds = 2.0'))
+            path = folder / f"{mode}-{name}"
+            path.mkdir()
+            nodes.append(Node(path, f'urls = ["{url}"]\nmode = "{mode}"\nwait_seconds = 2.0'))
             nodes[-1].start()
         yield nodes
     finally:
@@ -311,14 +311,14 @@ def count_missed_lookups(nodes: list[Node], tries: int) -> int:
     """Register at one server, call via the other, and return the number of failed lookups."""
     phones = [create_phone_for_node(node) for node in nodes]
     missed = 0
-    for number in range(tries):
-        one, other = phones[number % 2], phones[1 - number % 2]
-        user = f"seen{number}"
-        assert one.try_register(user) == 200
+    for node_number in range(tries):
+        first, other = phones[node_number % 2], phones[1 - node_number % 2]
+        user = f"seen{node_number}"
+        assert first.try_register(user) == 200
         other.send(other.invite(user))
         status = 0
-        while status < 200 and not select.select([one.sock], [], [], 0)[0]:
-            if select.select([one.sock, other.sock], [], [], 2.0)[0] == [other.sock]:
+        while status < 200 and not select.select([first.sock], [], [], 0)[0]:
+            if select.select([first.sock, other.sock], [], [], 2.0)[0] == [other.sock]:
                 status = Packet(other.receive_raw() or b"").status
         missed += status >= 200
         for phone in phones:
@@ -340,17 +340,17 @@ def check_storage_mode(
         def part(name: str, seconds: float, alive: int = -1) -> None:
             refused, before = cluster.count_conflicts(), retried_transactions(nodes)
             writers.status_counts.clear()
-            writers.longest = 0.0
+            writers.longest_outage_s = 0.0
             rounds = writers.run(seconds)
             broken = writers.lost_registrations(cluster, alive) if alive >= 0 else []
             print(
                 f"{mode}, {name}: {rounds} rounds, answers {dict(writers.status_counts)}, "
                 f"refused by Galera {max(0, cluster.count_conflicts() - refused)}, repeated "
                 f"{retried_transactions(nodes) - before}, longest without a 200 "
-                f"{writers.longest:.1f} s",
+                f"{writers.longest_outage_s:.1f} s",
                 flush=True,
             )
-            failures.extend(f"{mode}, {name}: {each}" for each in broken)
+            failures.extend(f"{mode}, {name}: {item}" for item in broken)
 
         wait_for(lambda: writers.run(0.01) and writers.status_counts[200], RECOVERY_S)
         part("both write", args.seconds, 0)
@@ -358,12 +358,12 @@ def check_storage_mode(
             failures.append(f"{mode}: conflicts are answered {dict(writers.status_counts)}")
         if mode == "sql-only" and (missed := count_missed_lookups(nodes, 50)):
             failures.append(f"{mode}: {missed} of 50 registrations were not seen by the other")
-        for death in range(args.deaths):
-            cluster.kill_node(death % 3)
-            part(f"death of database {death % 3 + 1}", args.seconds, (death + 1) % 3)
+        for index in range(args.deaths):
+            cluster.kill_node(index % 3)
+            part(f"death of database {index % 3 + 1}", args.seconds, (index + 1) % 3)
             if not writers.status_counts[200]:
-                failures.append(f"{mode}: nobody took over from database {death % 3 + 1}")
-            cluster.restart_node(death % 3)
+                failures.append(f"{mode}: nobody took over from database {index % 3 + 1}")
+            cluster.restart_node(index % 3)
         cluster.kill_node(0)
         cluster.kill_node(1)
         part("no majority", args.seconds / 2)

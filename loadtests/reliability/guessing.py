@@ -41,19 +41,19 @@ class PasswordGuesser(Phone):
         self.answer = Packet(b"")
         self.last_line = ""
 
-    def send_credentials(self, line: str = "") -> int:
+    def send_credentials(self, authorization: str = "") -> int:
         """Send a REGISTER with the given Authorization header, if any; return the status."""
-        self.last_line = line
-        headers = f"Contact: {self.contact}\r\n{line}"
+        self.last_line = authorization
+        headers = f"Contact: {self.contact}\r\n{authorization}"
         self.send(self.request("REGISTER", headers=headers, call_id=f"g-{self.address}"))
         self.answer = self.receive_final_response("REGISTER")
         return self.answer.status
 
-    def guess(self, password: str, number: int) -> int:
-        """Try to register with a password; `number` selects the digest algorithm."""
+    def guess(self, password: str, attempt: int) -> int:
+        """Try to register with a password; `attempt` selects the digest algorithm."""
         if not self.login.challenge:
             self.send_credentials()
-        self.login.store_challenge(self.answer, number)
+        self.login.store_challenge(self.answer, attempt)
         self.login.password = password
         return self.send_credentials(
             self.login.authorization_header("REGISTER", f"sip:{DOMAIN}", "c")

@@ -78,7 +78,7 @@ class ProcessKiller:
         self.expected_counts = {
             role: len(pids) for role, pids in processes.child_pids_by_role(server.pid).items()
         }
-        self.replaced: dict[str, list[float]] = defaultdict(list)  # milliseconds
+        self.replacement_times_ms: dict[str, list[float]] = defaultdict(list)  # milliseconds
         self.heartbeat_delays_ms: dict[str, list[float]] = defaultdict(
             list
         )  # milliseconds to the first heartbeat
@@ -111,28 +111,28 @@ class ProcessKiller:
             victim = self.rng.choice(victims)
             self._kills_left -= 1
             os.kill(victim, signal.SIGKILL)
-            killed = time.monotonic()
+            killed_at = time.monotonic()
             self.kills += 1
             on_kill(role)
-            await self._await_replacement(role, victim, killed)
+            await self._await_replacement(role, victim, killed_at)
             if self.rng.random() > EARLY_KILL_RATIO:
-                await self._await_heartbeat(role, killed)
-            pause_s = max(self.pause_s, time.monotonic() - killed)
+                await self._await_heartbeat(role, killed_at)
+            pause_s = max(self.pause_s, time.monotonic() - killed_at)
 
-    async def _await_replacement(self, role: str, victim: int, killed: float) -> None:
-        while time.monotonic() < killed + WAIT_TIMEOUT_S:
+    async def _await_replacement(self, role: str, victim: int, killed_at: float) -> None:
+        while time.monotonic() < killed_at + WAIT_TIMEOUT_S:
             pids = self._children_by_role().get(role, [])
             if victim not in pids and len(pids) == self.expected_counts[role]:
-                self.replaced[role].append(1e3 * (time.monotonic() - killed))
+                self.replacement_times_ms[role].append(1e3 * (time.monotonic() - killed_at))
                 return
             await asyncio.sleep(self.poll_s)
         self.not_replaced += 1
 
-    async def _await_heartbeat(self, role: str, killed: float) -> None:
-        while time.monotonic() < killed + FIRST_HEARTBEAT_TIMEOUT_S:
+    async def _await_heartbeat(self, role: str, killed_at: float) -> None:
+        while time.monotonic() < killed_at + FIRST_HEARTBEAT_TIMEOUT_S:
             pids = set(self._children_by_role().get(role, []))
             if len(pids) == self.expected_counts[role] and pids <= pids_with_heartbeat(self.server):
-                self.heartbeat_delays_ms[role].append(1e3 * (time.monotonic() - killed))
+                self.heartbeat_delays_ms[role].append(1e3 * (time.monotonic() - killed_at))
                 return
             await asyncio.sleep(2 * self.poll_s)
         self.not_replaced += 1
@@ -211,40 +211,42 @@ class KillStormRun:
         )
         self.traffic = BackgroundTraffic(server, load, chance)
         self.killer = ProcessKiller(server, chance, args.pause)
-        self.serving: list[float] = []
-        self.lost_probes = self.in_setup_at_kills = 0
+        self.recovery_times_ms: list[float] = []
+        self.lost_probes = self.calls_in_setup_at_kills = 0
 
     def on_kill(self, role: str) -> None:
         """Count the calls in setup at a kill, and probe the server if a worker was killed."""
-        self.in_setup_at_kills += self.traffic.calls_in_setup_count
+        self.calls_in_setup_at_kills += self.traffic.calls_in_setup_count
         if role == WORKER_ROLE:
             self.traffic.spawn(self.measure_recovery_time(time.monotonic()))
         if self.killer.kills % 50 == 0:
-            said = f"{self.killer.kills} kills, {len(self.traffic.counters.failures)} failures"
-            print(said, file=sys.stderr, flush=True)
+            summary = f"{self.killer.kills} kills, {len(self.traffic.counters.failures)} failures"
+            print(summary, file=sys.stderr, flush=True)
 
-    async def measure_recovery_time(self, killed: float) -> None:
+    async def measure_recovery_time(self, killed_at: float) -> None:
         """Send OPTIONS right after a kill and record the time until the last response."""
         last = 0.0
-        answers: asyncio.Queue[float] = asyncio.Queue()
+        response_times: asyncio.Queue[float] = asyncio.Queue()
         for number in range(OPTIONS_PROBE_COUNT):
             line = self.traffic.lines[number % len(self.traffic.lines)]
-            name = f"probe-{killed:.6f}-{number}"
-            line.handlers_by_call_id[name] = lambda _: answers.put_nowait(time.monotonic())
+            name = f"probe-{killed_at:.6f}-{number}"
+            line.handlers_by_call_id[name] = lambda _: response_times.put_nowait(time.monotonic())
             line.send_options_ping(name)
             await asyncio.sleep(0.001)
         got = 0
         try:
             while got < OPTIONS_PROBE_COUNT:
-                last = await asyncio.wait_for(answers.get(), killed + 3 - time.monotonic())
+                last = await asyncio.wait_for(
+                    response_times.get(), killed_at + 3 - time.monotonic()
+                )
                 got += 1
         except TimeoutError:
             self.lost_probes += OPTIONS_PROBE_COUNT - got
         if got:
-            self.serving.append(1e3 * (last - killed))
+            self.recovery_times_ms.append(1e3 * (last - killed_at))
         for line in self.traffic.lines:
             for number in range(OPTIONS_PROBE_COUNT):
-                line.handlers_by_call_id.pop(f"probe-{killed:.6f}-{number}", None)
+                line.handlers_by_call_id.pop(f"probe-{killed_at:.6f}-{number}", None)
 
     async def run(self) -> None:
         """Run the kills under load and let the traffic finish."""
@@ -315,12 +317,12 @@ def read_cdr_call_ids(server: Sipherd, traffic: BackgroundTraffic) -> list[str]:
 
 def is_accounting_correct(accounting: dict[str, Any]) -> bool:
     """Return True if no binding, CDR or dialog is missing or left over."""
-    places = [
+    stores = [
         accounting[name]
         for name in ("bindings", "in_database", "on_other_node")
         if name in accounting
     ]
-    wrong = [place for place in places if place["missing"] or place["surplus"]]
+    wrong = [store for store in stores if store["missing"] or store["surplus"]]
     left = accounting.get("wrong_records") or accounting.get("calls_left")
     return accounting.get("nodes_equal", True) and not (wrong or left)
 
@@ -341,22 +343,27 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         alive = (
             processes.is_process_alive(server.pid) and len(server.worker_pids()) == server.workers
         )
-    replaced = {role: latency_summary_ms(values) for role, values in storm.killer.replaced.items()}
+    replaced = {
+        role: latency_summary_ms(values)
+        for role, values in storm.killer.replacement_times_ms.items()
+    }
     report = {
         "seed": args.seed,
         "kills": storm.killer.kills,
-        "kills_by_role": {role: len(times) for role, times in storm.killer.replaced.items()},
+        "kills_by_role": {
+            role: len(times) for role, times in storm.killer.replacement_times_ms.items()
+        },
         "seconds": round(time.monotonic() - began, 1),
         "replaced": replaced,
         "up": {
             role: latency_summary_ms(values)
             for role, values in storm.killer.heartbeat_delays_ms.items()
         },
-        "serving": latency_summary_ms(storm.serving),
+        "serving": latency_summary_ms(storm.recovery_times_ms),
         "not_replaced": storm.killer.not_replaced,
         "lost_probes": storm.lost_probes,
         **found,
-        "in_setup_at_kills": storm.in_setup_at_kills,
+        "in_setup_at_kills": storm.calls_in_setup_at_kills,
         **traffic_report(storm.traffic),
         "supervisor_grew_bytes": after[0] - before[0],
         "supervisor_descriptors": [before[1], after[1]],

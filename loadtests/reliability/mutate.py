@@ -51,15 +51,15 @@ MIN_COUNT_FOR_MEMORY = 1_000_000
 class FuzzMessageSender:
     """The socket that sends mutated messages, and the callee that INVITEs are routed to."""
 
-    def __init__(self, server: Sipherd, seed: int, private: bool) -> None:
-        self.server, self.private = server, private
+    def __init__(self, server: Sipherd, seed: int, is_isolated: bool) -> None:
+        self.server, self.is_isolated = server, is_isolated
         self.mutator = SipMessageFuzzer(seed)
         self.sock, self.local = self.open()
         self.callee, self.callee_address = self.open()
         self.templates = build_template_corpus(self.local, f"{server.host}:{server.port}")
         self.options = build_request_template("OPTIONS", "x", self.local)
-        self.number = self.sent = self.left_out = self.unanswered = self.received = 0
-        self.slowest = 0.0
+        self.message_number = self.sent = self.skipped_count = self.unanswered = self.received = 0
+        self.slowest_response_s = 0.0
 
     def open(self) -> tuple[socket.socket, str]:
         sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -72,10 +72,10 @@ class FuzzMessageSender:
     def register_callee(self) -> None:
         """Register the binding that INVITEs for `callee` are routed to."""
         line = f"Contact: <sip:callee@{self.callee_address}>\r\nExpires: 7200\r\n"
-        self.number += 1
+        self.message_number += 1
         self.sock.send(
             instantiate_template(
-                build_request_template("REGISTER", "callee", self.local, line), self.number
+                build_request_template("REGISTER", "callee", self.local, line), self.message_number
             )
         )
 
@@ -84,11 +84,11 @@ class FuzzMessageSender:
         chance = self.mutator.rng
         done = 0
         while done < BATCH_SIZE:
-            self.number += 1
-            good = instantiate_template(chance.choice(self.templates), self.number)
+            self.message_number += 1
+            good = instantiate_template(chance.choice(self.templates), self.message_number)
             mutant = self.mutator.mutate(good, chance.choice(self.templates))
-            if not self.private and not names_only_local_hosts(mutant):
-                self.left_out += 1
+            if not self.is_isolated and not names_only_local_hosts(mutant):
+                self.skipped_count += 1
                 continue
             with suppress(BlockingIOError, ConnectionRefusedError):
                 self.sock.send(mutant)
@@ -112,9 +112,9 @@ class FuzzMessageSender:
         if data.startswith((b"ACK", b"SIP/2.0")):
             return
         head = data.partition(b"\r\n\r\n")[0]
-        wanted = rb"(?im)^(?:via|v|from|f|to|t|call-id|i|cseq)[ \t]*:.*(?:\r\n[ \t].*)*"
+        expected = rb"(?im)^(?:via|v|from|f|to|t|call-id|i|cseq)[ \t]*:.*(?:\r\n[ \t].*)*"
         status = b"486 Busy Here" if data.startswith(b"INVITE") else b"200 OK"
-        lines = [m[0].rstrip(b"\r\n") for m in re.finditer(wanted, head)]
+        lines = [m[0].rstrip(b"\r\n") for m in re.finditer(expected, head)]
         answer = b"\r\n".join([b"SIP/2.0 " + status, *lines, b"Content-Length: 0", b"", b""])
         with suppress(OSError):
             self.callee.send(answer)
@@ -123,9 +123,9 @@ class FuzzMessageSender:
         """Send valid OPTIONS on several Call-IDs and wait, to confirm the batch has been read."""
         names = []
         for _ in range(4):
-            self.number += 1
-            text = instantiate_template(self.options, self.number)
-            names.append((b"mutant-%d@" % (10_000_000 + self.number), text))
+            self.message_number += 1
+            text = instantiate_template(self.options, self.message_number)
+            names.append((b"mutant-%d@" % (10_000_000 + self.message_number), text))
         began, resend = time.monotonic(), 0.0
         while names and time.monotonic() < began + timeout_s:
             if time.monotonic() >= resend:
@@ -138,21 +138,21 @@ class FuzzMessageSender:
                     names = [pair for pair in names if pair[0] not in answer]
             time.sleep(0.0002)
         self.unanswered += len(names)
-        self.slowest = max(self.slowest, time.monotonic() - began)
+        self.slowest_response_s = max(self.slowest_response_s, time.monotonic() - began)
 
     def run(self, count: int) -> None:
         """Send `count` mutated messages in batches, waiting until the server has read each batch.
 
         Stop early if the server no longer responds.
         """
-        goal, said = self.sent + count, time.monotonic()
+        goal, started_at = self.sent + count, time.monotonic()
         while self.sent < goal and not self.unanswered:
             self.send_batch()
             self.wait_until_batch_read()
-            if time.monotonic() > said + 20:
-                said = time.monotonic()
+            if time.monotonic() > started_at + 20:
+                started_at = time.monotonic()
                 print(f"{self.sent} sent", file=sys.stderr, flush=True)
-            if self.number % 500 < BATCH_SIZE:
+            if self.message_number % 500 < BATCH_SIZE:
                 self.register_callee()
 
 
@@ -163,12 +163,12 @@ def anonymous_memory(server: Sipherd) -> int:
     )
 
 
-def run(args: argparse.Namespace, folder: Path, private: bool) -> tuple[dict[str, Any], bool]:
+def run(args: argparse.Namespace, folder: Path, is_isolated: bool) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
     began = time.monotonic()
     with Sipherd(folder) as server:
         pids = processes.process_tree_pids(server.pid)
-        sender = FuzzMessageSender(server, args.seed, private)
+        sender = FuzzMessageSender(server, args.seed, is_isolated)
         sender.register_callee()
         sender.wait_until_batch_read()
         warm = args.count // 2
@@ -190,10 +190,10 @@ def run(args: argparse.Namespace, folder: Path, private: bool) -> tuple[dict[str
         "sent": sender.sent,
         "heard": sender.received,
         "seconds": round(time.monotonic() - began, 1),
-        "private_network": private,
-        "left_out": sender.left_out,
+        "private_network": is_isolated,
+        "left_out": sender.skipped_count,
         "good_unanswered": sender.unanswered,
-        "slowest_good_s": round(sender.slowest, 3),
+        "slowest_good_s": round(sender.slowest_response_s, 3),
         "exited": len(exited),
         "tracebacks": server.count_tracebacks(),
         "log_bytes": len(server.log),

@@ -98,21 +98,21 @@ class OutageRun:
 
     def measure_traffic_latency(self, name: str, seconds: float) -> dict[str, Any]:
         """Register and then call as known users for `seconds`, and return the latencies."""
-        each = max(MIN_MEASUREMENT_S, seconds / 2)
-        said: dict[str, Any] = {"seconds": seconds}
-        for mode, rate, more in (
+        item = max(MIN_MEASUREMENT_S, seconds / 2)
+        result: dict[str, Any] = {"seconds": seconds}
+        for mode, rate, load_options in (
             ("refresh", REGISTERS_PER_S, ("-a", PASSWORD)),
             ("call", CALLS_PER_S, ("-a", PASSWORD)),
         ):
-            options = ("-u", self.users, "-d", each, "-r", rate, *more)
+            options = ("-u", self.users, "-d", item, "-r", rate, *load_options)
             report = run_load_generator(
-                self.server, mode, *options, strict=False, timeout=each + 120
+                self.server, mode, *options, strict=False, timeout=item + 120
             )
             if report["gave_up"] or report["refused"] or report["statuses"]:
                 self.failures.append(f"{name}: {mode}: {report}")
-            said[mode] = {key: report[key] for key in ("done", "p50_ms", "p99_ms", "max_ms")}
-        self.results[name] = said
-        return said
+            result[mode] = {key: report[key] for key in ("done", "p50_ms", "p99_ms", "max_ms")}
+        self.results[name] = result
+        return result
 
     def run_outage(
         self,
@@ -137,9 +137,11 @@ class OutageRun:
             self.failures.append(f"{name}: not drained: {self.server.ctl('db_status')}")
         during["drained_after_s"] = round(time.monotonic() - started, 1)
         for mode in ("refresh", "call"):
-            had, has = before[mode]["p99_ms"], during[mode]["p99_ms"]
-            if has > max(MAX_P99_RATIO * had, had + LATENCY_ALLOWANCE_MS):
-                self.failures.append(f"{name}: {mode}: p99 {had} ms before, {has} ms during")
+            baseline_ms, has = before[mode]["p99_ms"], during[mode]["p99_ms"]
+            if has > max(MAX_P99_RATIO * baseline_ms, baseline_ms + LATENCY_ALLOWANCE_MS):
+                self.failures.append(
+                    f"{name}: {mode}: p99 {baseline_ms} ms before, {has} ms during"
+                )
 
     def first_database_status(self) -> dict[str, Any]:
         """Return the first database's row from db_status."""
@@ -172,9 +174,9 @@ class OutageRun:
         )
         stored = {tuple(line.split("\t")) for line in rows.splitlines()}
         shown = {
-            (aor, each["Contact"], str(each["Cseq"]))
+            (aor, contact["Contact"], str(contact["Cseq"]))
             for aor, contacts in self.server.bindings().items()
-            for each in contacts
+            for contact in contacts
         }
         self.results["registered"] = len(shown)
         if stored != shown:

@@ -62,12 +62,14 @@ class GeneratedClient(ApiClient):
         package = importlib.import_module(CLIENT_PACKAGE)
         models = importlib.import_module(f"{CLIENT_PACKAGE}.models")
         module = importlib.import_module(f"{CLIENT_PACKAGE}.api.{name}.{operation}")
-        more = {} if body is None else {"body": getattr(models, model.__name__).from_dict(body)}
+        body_arguments = (
+            {} if body is None else {"body": getattr(models, model.__name__).from_dict(body)}
+        )
         url, direct = f"http://127.0.0.1:{self.port}", {"trust_env": False}
         with package.AuthenticatedClient(
             url, TOKEN, raise_on_unexpected_status=True, verify_ssl=False, httpx_args=direct
         ) as client:
-            response = module.sync_detailed(*segments, client=client, **more)
+            response = module.sync_detailed(*segments, client=client, **body_arguments)
         parsed = response.parsed and response.parsed.to_dict()
         return Reply(response.status_code, parsed, dict(response.headers))
 

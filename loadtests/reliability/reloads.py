@@ -59,7 +59,7 @@ BROKEN_POLICIES = (
     "import os\nos.kill(os.getpid(), 9)\n",
     "async def on_request(request):\n    pass\n\ndef self_test():\n    raise ValueError('no')\n",
 )
-BROKEN_EVERY = 3  # every nth reload is broken
+BROKEN_RELOAD_INTERVAL = 3  # every nth reload is broken
 RELOAD_COUNTER_NAMES = ("sipherd:reloads", "sipherd:reloads_refused")
 WAIT_TIMEOUT_S = 20.0
 POLL_S = 0.01
@@ -89,33 +89,35 @@ class ReloadTestRun:
         self.durations_s: list[float] = []
         self.samples: list[ResourceSample] = []
 
-    def write_config_files(self, number: int, settings: str = "", policy: str = "") -> None:
+    def write_config_files(self, reload_number: int, settings: str = "", policy: str = "") -> None:
         """Write slightly changed settings and policy for a reload, or the given broken ones."""
-        usual = f"{self.settings}[registrar]\nmax_expires = {7_200 - number % 97}\n"
-        self.server.config_path.write_text(settings or usual)
-        text = policy or f"{self.policy}\n\nNUMBER = {number}\n"
+        new_settings = f"{self.settings}[registrar]\nmax_expires = {7_200 - reload_number % 97}\n"
+        self.server.config_path.write_text(settings or new_settings)
+        text = policy or f"{self.policy}\n\nNUMBER = {reload_number}\n"
         (self.server.directory / "policy.py").write_text(text)
 
-    async def reload(self, number: int) -> None:
+    async def reload(self, reload_number: int) -> None:
         """Send SIGHUP and wait until the reload is rejected or applied in every process."""
-        broken = number % BROKEN_EVERY == BROKEN_EVERY - 1
-        self.write_config_files(number, *(next(self.broken_variants) if broken else ()))
+        broken = reload_number % BROKEN_RELOAD_INTERVAL == BROKEN_RELOAD_INTERVAL - 1
+        self.write_config_files(reload_number, *(next(self.broken_variants) if broken else ()))
         before = self.reload_counts()
         began = time.monotonic()
         os.kill(self.server.pid, signal.SIGHUP)
         while (after := self.reload_counts()) == before:
             if time.monotonic() > began + WAIT_TIMEOUT_S:
-                self.problems.append(f"reload {number}: neither taken nor refused")
+                self.problems.append(f"reload {reload_number}: neither taken nor refused")
                 return
             await asyncio.sleep(POLL_S)
         self.durations_s.append(time.monotonic() - began)
         taken, refused = (now - then for now, then in zip(after, before, strict=True))
         if (taken, refused) != ((0, 1) if broken else (1, 0)):
-            self.problems.append(f"reload {number}: {taken} taken, {refused} refused")
+            self.problems.append(f"reload {reload_number}: {taken} taken, {refused} refused")
         self.revision += taken
         while set(config_revisions(self.server).values()) != {self.revision}:
             if time.monotonic() > began + WAIT_TIMEOUT_S:
-                self.problems.append(f"reload {number}: editions {config_revisions(self.server)}")
+                self.problems.append(
+                    f"reload {reload_number}: editions {config_revisions(self.server)}"
+                )
                 return
             await asyncio.sleep(POLL_S)
 
@@ -130,13 +132,13 @@ class ReloadTestRun:
         self.traffic.start()
         await asyncio.sleep(1.0)
         every = max(1, self.args.times // SAMPLE_COUNT)
-        for number in range(self.args.times):
-            await self.reload(number)
-            if number % every == 0:
-                self.samples.append(take_sample(self.server, float(number)))
-            if number % 50 == 49:
-                said = f"{number + 1} reloads, {len(self.problems)} went wrong"
-                print(said, file=sys.stderr, flush=True)
+        for reload_number in range(self.args.times):
+            await self.reload(reload_number)
+            if reload_number % every == 0:
+                self.samples.append(take_sample(self.server, float(reload_number)))
+            if reload_number % 50 == 49:
+                summary = f"{reload_number + 1} reloads, {len(self.problems)} went wrong"
+                print(summary, file=sys.stderr, flush=True)
             await asyncio.sleep(self.args.pause)
         # leave valid files, because `sipherd ctl` reads them too
         self.write_config_files(self.args.times)
@@ -167,8 +169,8 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         restarts = read_statistics(server, "sipherd:restarts", "sipherd:receive_drops")
         alive = processes.is_process_alive(server.pid)
         tracebacks = server.count_tracebacks()
-    grew = second_half_growth_by_key(reloads.samples, lambda each: each.memory_by_process)
-    files = second_half_growth_by_key(reloads.samples, lambda each: each.open_fds_by_process)
+    grew = second_half_growth_by_key(reloads.samples, lambda item: item.memory_by_process)
+    files = second_half_growth_by_key(reloads.samples, lambda item: item.open_fds_by_process)
     ordered = sorted(reloads.durations_s)
     report = {
         "times": args.times,

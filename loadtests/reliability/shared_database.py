@@ -49,7 +49,7 @@ class RedisPair:
     @property
     def is_up(self) -> bool:
         """Whether both servers are running."""
-        return all(each.is_up for each in self.members)
+        return all(member.is_up for member in self.members)
 
     def start(self) -> None:
         """Start any server that is down, with the replica following the primary."""
@@ -59,9 +59,9 @@ class RedisPair:
             self.replica.options = ("--replicaof", "127.0.0.1", str(self.primary.port))
             self.replica.start()
 
-    def signal(self, number: signal.Signals) -> None:
+    def signal(self, signal_number: signal.Signals) -> None:
         """Send a signal to the primary and promote the replica."""
-        self.primary.signal(number)
+        self.primary.signal(signal_number)
         self.primary, self.replica = self.replica, self.primary
         self.primary.options = ()
         self.primary.run_admin_command("REPLICAOF", "NO", "ONE")
@@ -76,8 +76,8 @@ class RedisPair:
 
     def stop(self) -> None:
         """Stop both servers."""
-        for each in self.members:
-            each.stop()
+        for member in self.members:
+            member.stop()
 
 
 # -- the run --------------------------------------------------------------------------------------
@@ -103,25 +103,25 @@ class SharedDatabaseSite:
     def __init__(self, folder: Path, database: Database, mode: str) -> None:
         self.database, self.name = database, mode.replace("-", "_")
         members = database.members
-        urls = {each.port: each.prepare_empty_database(self.name) for each in members}
+        urls = {member.port: member.prepare_empty_database(self.name) for member in members}
         self.running = ExitStack()
-        self.proxies = [[each.make_proxy() for each in members] for _ in range(2)]
+        self.proxies = [[member.make_proxy() for member in members] for _ in range(2)]
         self.nodes: list[Node] = []
         self.events: Counter[str] = Counter()
         for number, cables in enumerate(self.proxies, 1):
-            place = folder / f"{mode}{number}"
-            place.mkdir()
+            path = folder / f"{mode}{number}"
+            path.mkdir()
             by_cable = [
                 urls[cable.server_port].replace(f":{cable.server_port}/", f":{cable.port}/")
                 for cable in map(self.running.enter_context, map(run_proxy_in_thread, cables))
             ]
-            node = Node(place, SETTINGS.format(urls=json.dumps(by_cable), mode=mode))
+            node = Node(path, SETTINGS.format(urls=json.dumps(by_cable), mode=mode))
             node.file.write_text(node.file.read_text().replace("[node]", f"[node]\nid = {number}"))
             self.nodes.append(node.start())
 
-    def server_pid(self, at: int) -> int:
+    def server_pid(self, index: int) -> int:
         """Return the PID of a server, or 0 if it is not running."""
-        process = self.nodes[at].process
+        process = self.nodes[index].process
         return process.pid if process is not None and process.poll() is None else 0
 
     def apply_random_event(self, rng: random.Random) -> None:
@@ -142,9 +142,9 @@ class SharedDatabaseSite:
         elif event == "database":
             self.database.start()
 
-    def set_database_link_cut(self, at: int, is_cut: bool) -> None:
+    def set_database_link_cut(self, index: int, is_cut: bool) -> None:
         """Cut or restore a server's links to the database."""
-        for cable in self.proxies[at]:
+        for cable in self.proxies[index]:
             cable.is_cut = is_cut
 
     def restore_all(self) -> None:
@@ -194,7 +194,7 @@ def try_ul_sync(node: Node) -> bool:
 def registered_users(node: Node) -> set[str]:
     """Return the users registered in a server's memory."""
     domains = node.ctl("ul_dump")["Domains"]
-    return {each["AOR"].partition("@")[0] for domain in domains for each in domain["AORs"]}
+    return {item["AOR"].partition("@")[0] for domain in domains for item in domain["AORs"]}
 
 
 class Phones:
@@ -210,38 +210,42 @@ class Phones:
         self.possible_states = {user: {False} for user in self.users}
         self.acknowledged = dict.fromkeys(self.users, 0)
 
-    def send_register_wave(self) -> None:
+    def send_register_batch(self) -> None:
         """Register or unregister half of the users at once; retry failures at the other server."""
         chance = self.rng
-        comes = {user: chance.random() < 0.6 for user in self.users if chance.random() < 0.5}
-        asked = {user: chance.randrange(2) for user in comes}
-        refused = self.send_registers(asked, comes, chance.randrange(3))
-        self.send_registers({user: 1 - asked[user] for user in refused}, comes, 0)
+        registers_by_user = {
+            user: chance.random() < 0.6 for user in self.users if chance.random() < 0.5
+        }
+        server_by_user = {user: chance.randrange(2) for user in registers_by_user}
+        refused = self.send_registers(server_by_user, registers_by_user, chance.randrange(3))
+        self.send_registers(
+            {user: 1 - server_by_user[user] for user in refused}, registers_by_user, 0
+        )
 
     def send_registers(
-        self, asked: dict[str, int], comes: dict[str, bool], failures: int
+        self, server_by_user: dict[str, int], registers_by_user: dict[str, bool], failures: int
     ) -> set[str]:
         """Send the REGISTERs, inject `failures` faults, and return the users without a 200."""
         self.cseq += 1
-        lives = [self.site.server_pid(at) for at in range(2)]
-        for user, at in asked.items():
-            expires = 3_600 if comes[user] else 0
+        pids = [self.site.server_pid(at) for at in range(2)]
+        for user, at in server_by_user.items():
+            expires = 3_600 if registers_by_user[user] else 0
             port = self.sockets[0].port
             self.sockets[at].send(build_register(user, port, cseq=self.cseq, expires=expires))
-            self.possible_states[user].add(comes[user])
-        waiting, refused = set(asked), set[str]()
+            self.possible_states[user].add(registers_by_user[user])
+        waiting, refused = set(server_by_user), set[str]()
         ends = time.monotonic() + RESPONSE_TIMEOUT_S
         while waiting and time.monotonic() < ends:
             while answer := self.next_response():
                 status, user = answer
                 if status == 200:
-                    self.possible_states[user] = {comes[user]}
-                    self.acknowledged[user] = self.cseq if comes[user] else 0
+                    self.possible_states[user] = {registers_by_user[user]}
+                    self.acknowledged[user] = self.cseq if registers_by_user[user] else 0
                 else:
                     refused.add(user)
                 waiting.discard(user)
-            gone = {at for at in range(2) if self.site.server_pid(at) != lives[at] or not lives[at]}
-            refused |= {user for user in waiting if asked[user] in gone}
+            gone = {at for at in range(2) if self.site.server_pid(at) != pids[at] or not pids[at]}
+            refused |= {user for user in waiting if server_by_user[user] in gone}
             waiting -= refused
             if failures:
                 failures -= 1
@@ -252,11 +256,11 @@ class Phones:
         """Return the status and user of the next response to the current wave, or None."""
         sockets = {phone.sock: phone for phone in self.sockets}
         while ready := select.select(list(sockets), [], [], 0.05)[0]:
-            found = Packet(sockets[ready[0]].receive_raw() or b"")
+            packet = Packet(sockets[ready[0]].receive_raw() or b"")
             # Skip NAT keepalives, which are sent when source port and Contact differ.
-            if found.status >= 200 and found.get("cseq").startswith(f"{self.cseq} "):
-                self.status_counts[found.status] += 1
-                return found.status, found.get("call-id").removeprefix("call-")
+            if packet.status >= 200 and packet.get("cseq").startswith(f"{self.cseq} "):
+                self.status_counts[packet.status] += 1
+                return packet.status, packet.get("call-id").removeprefix("call-")
         return None
 
     def inconsistencies(self) -> list[str]:
@@ -279,7 +283,7 @@ def run_one_round(phones: Phones) -> list[str]:
     """Run waves with faults, restore everything, and return the inconsistencies."""
     site = phones.site
     for _ in range(BATCHES_PER_ROUND):
-        phones.send_register_wave()
+        phones.send_register_batch()
     site.restore_all()
     ends = time.monotonic() + SETTLE_TIMEOUT_S
     while (wrong := phones.inconsistencies()) and time.monotonic() < ends:
@@ -302,7 +306,7 @@ def run(
         site.restore_all()
         for number in range(1, rounds + 1):
             if wrong := run_one_round(phones):
-                return [f"{mode}, round {number}: {each}" for each in wrong]
+                return [f"{mode}, round {number}: {item}" for item in wrong]
         print(f"{mode}: {rounds} rounds, {dict(site.events)}, answers {dict(phones.status_counts)}")
         return []
     finally:
@@ -330,8 +334,8 @@ def main() -> int:
             print(f"kept: {folder}")
         else:
             shutil.rmtree(folder, ignore_errors=True)
-    for each in wrong[:20]:
-        print(f"FAILED {each}")
+    for item in wrong[:20]:
+        print(f"FAILED {item}")
     return 1 if wrong else 0
 
 

@@ -46,8 +46,8 @@ def measure(args: argparse.Namespace, _folder: Path) -> tuple[Report, bool]:
     parts = [seeds[at : at + SEEDS_PER_PROCESS] for at in range(0, len(seeds), SEEDS_PER_PROCESS)]
     totals: Counter[str] = Counter()
     with ThreadPoolExecutor(args.jobs) as threads:
-        for each in threads.map(run_seeds, parts):
-            totals.update(each)
+        for item in threads.map(run_seeds, parts):
+            totals.update(item)
     return dict(totals), not totals["failed_seeds"]
 
 

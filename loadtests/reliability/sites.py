@@ -68,8 +68,8 @@ class CustomerPhone(Callee):
         self.registrant = Registrant(
             user, phone_socket, self.counters, login=Credentials(user, PASSWORD)
         )
-        self.login = Credentials(user, PASSWORD)  # for INVITEs
-        self.challenged = 0  # outgoing calls that were challenged
+        self.invite_credentials = Credentials(user, PASSWORD)  # for INVITEs
+        self.challenged_calls = 0  # outgoing calls that were challenged
         self.registered_at = 0.0
         phone_socket.server = next(self.sites)
 
@@ -95,9 +95,11 @@ class CustomerPhone(Callee):
 
     async def call(self, user: str) -> tuple[int, OutgoingCall]:
         """Call a user and return the final status (0 on timeout) and the call."""
-        call = OutgoingCall(self.phone_socket, user, "call", self.counters, self.rng, self.login)
+        call = OutgoingCall(
+            self.phone_socket, user, "call", self.counters, self.rng, self.invite_credentials
+        )
         status = await call.connect()
-        self.challenged += call.dialog.cseq > 1
+        self.challenged_calls += call.dialog.cseq > 1
         return status, call
 
 
@@ -176,97 +178,106 @@ class Sites:
     def __init__(
         self, network: NamespaceNetwork, folder: Path, limit: int, users: list[str]
     ) -> None:
-        everybody = folder / "users.db"
-        create_tables(f"sqlite:///{everybody}")
-        with closing(sqlite3.connect(everybody)) as database, database:
+        path = folder / "users.db"
+        create_tables(f"sqlite:///{path}")
+        with closing(sqlite3.connect(path)) as database, database:
             database.executemany(
                 "INSERT INTO subscriber (username, domain, password) VALUES (?, ?, ?)",
                 [(user, DOMAIN, PASSWORD) for user in users],
             )
-        self.machines: dict[int, SimulatedHost] = {}
+        self.hosts: dict[int, SimulatedHost] = {}
         for site, numbers in enumerate(NODES_BY_SITE):
-            for number in numbers:
+            for node_number in numbers:
                 machine = SimulatedHost(
-                    network, number, folder, keepalived.build_boot_script(sipherd_binary_path())
+                    network,
+                    node_number,
+                    folder,
+                    keepalived.build_boot_script(sipherd_binary_path()),
                 )
-                self.machines[number] = machine
-                machine.disk.joinpath("sipherd.toml").write_text(build_node_config(site, number))
+                self.hosts[node_number] = machine
+                machine.disk.joinpath("sipherd.toml").write_text(
+                    build_node_config(site, node_number)
+                )
                 machine.disk.joinpath("policy.py").write_text(POLICY.replace("LIMIT", str(limit)))
                 text = keepalived.build_keepalived_config(
                     virtual=SITE_VIRTUAL_IPS[site], router=site + 1
                 )
                 machine.disk.joinpath("keepalived.conf").write_text(text)
-                copy(everybody, machine.disk)
+                copy(path, machine.disk)
 
     def start(self) -> None:
         """Boot all hosts and wait until both sites are serving."""
-        for machine in self.machines.values():
+        for machine in self.hosts.values():
             machine.start()
         if not wait_until(self.are_serving, 240.0, 0.5):
-            said = {number: self.run_sipherd(number, "health") for number in self.machines}
-            raise ServerFailed(f"the sites do not come up: {said}")
+            health = {
+                node_number: self.run_sipherd(node_number, "health") for node_number in self.hosts
+            }
+            raise ServerFailed(f"the sites do not come up: {health}")
 
     def are_serving(self) -> bool:
         return all(
-            self.run_sipherd(number, "health") == "serving" for number in self.machines
+            self.run_sipherd(node_number, "health") == "serving" for node_number in self.hosts
         ) and all(self.virtual_ip_holder(site) for site in range(len(NODES_BY_SITE)))
 
     def virtual_ip_holder(self, site: int) -> int:
         """Return the node that holds a site's virtual IP, or 0 if none does."""
-        for number in NODES_BY_SITE[site]:
-            found = self.machines[number].run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
+        for node_number in NODES_BY_SITE[site]:
+            found = self.hosts[node_number].run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
             if f" {SITE_VIRTUAL_IPS[site]}/" in found:
-                return number
+                return node_number
         return 0
 
-    def run_sipherd(self, number: int, command: str, *words: str) -> str:
+    def run_sipherd(self, node_number: int, command: str, *words: str) -> str:
         """Run a `sipherd` command on a node and return its output."""
         words = (str(sipherd_binary_path()), command, "-c", "/run/sipherd/sipherd.toml", *words)
-        return self.machines[number].run(*words).strip()
+        return self.hosts[node_number].run(*words).strip()
 
-    def has_registered_users(self, number: int, phones: int) -> bool:
+    def has_registered_users(self, node_number: int, phones: int) -> bool:
         """Return True if a node has exactly this many registered users."""
-        found = json.loads(self.run_sipherd(number, "ctl", "get_statistics", "registered_users"))
+        found = json.loads(
+            self.run_sipherd(node_number, "ctl", "get_statistics", "registered_users")
+        )
         return int(found["usrloc:registered_users"]) == phones
 
     def profile_sizes(self) -> list[int]:
         """Return each node's count of the customer's calls."""
-        asked = ("profile_get_size", "profile=customer", "value=acme")
+        command = ("profile_get_size", "profile=customer", "value=acme")
         return [
-            int(json.loads(self.run_sipherd(number, "ctl", *asked))["Profile"]["count"])
-            for number in self.machines
+            int(json.loads(self.run_sipherd(node_number, "ctl", *command))["Profile"]["count"])
+            for node_number in self.hosts
         ]
 
     def cdr_counts_by_call_id(self) -> Counter[str]:
         """Return the number of CDRs for each Call-ID."""
         found: Counter[str] = Counter()
-        for machine in self.machines.values():
+        for machine in self.hosts.values():
             path = machine.disk / "cdr.jsonl"
             if path.exists():
                 found.update(json.loads(row)["call_id"] for row in path.read_text().splitlines())
         return found
 
     def stop(self) -> None:
-        for machine in self.machines.values():
+        for machine in self.hosts.values():
             machine.cut_power()
 
 
-def build_node_config(site: int, number: int) -> str:
+def build_node_config(site: int, node_number: int) -> str:
     """Return the configuration of a node."""
 
     def links(numbers: Iterator[int]) -> str:
-        return ", ".join(f'{each} = "tcp://{node_static_address(each)}:5555"' for each in numbers)
+        return ", ".join(f'{item} = "tcp://{node_static_address(item)}:5555"' for item in numbers)
 
     return SETTINGS.format(
-        number=number,
+        number=node_number,
         domain=DOMAIN,
         site=site + 1,
-        own=node_static_address(number),
+        own=node_static_address(node_number),
         virtual=SITE_VIRTUAL_IPS[site],
         first=SITE_VIRTUAL_IPS[0],
         second=SITE_VIRTUAL_IPS[1],
-        partner=links(each for each in NODES_BY_SITE[site] if each != number),
-        others=links(each for pair in NODES_BY_SITE for each in pair if each != number),
+        partner=links(item for item in NODES_BY_SITE[site] if item != node_number),
+        others=links(item for pair in NODES_BY_SITE for item in pair if item != node_number),
     )
 
 
@@ -292,12 +303,12 @@ class SiteMonitor:
             "slowest_answer_s": round(self.slowest, 2),
         }
 
-    async def keep_pinging(self, line: SharedPhoneSocket) -> None:
+    async def keep_pinging(self, phone_socket: SharedPhoneSocket) -> None:
         """Send 20 OPTIONS pings per second and record the longest gap between responses."""
-        line.default_handler = self.on_ping_response
+        phone_socket.default_handler = self.on_ping_response
         self.answered_at = time.monotonic()
-        for number in range(1_000_000):
-            line.send_options_ping(f"p{number}")
+        for node_number in range(1_000_000):
+            phone_socket.send_options_ping(f"p{node_number}")
             await asyncio.sleep(0.05)
             self.silence = max(self.silence, time.monotonic() - self.answered_at)
 
@@ -306,8 +317,8 @@ class SiteMonitor:
 
     async def keep_calling(self) -> None:
         """Make calls one after the other and count the failures."""
-        for number in range(1_000_000):
-            caller, callee = (self.phones[(number + n) % len(self.phones)] for n in range(2))
+        for node_number in range(1_000_000):
+            caller, callee = (self.phones[(node_number + n) % len(self.phones)] for n in range(2))
             began = time.monotonic()
             status, call = await caller.call(callee.user)
             self.slowest = max(self.slowest, time.monotonic() - began)
@@ -318,30 +329,30 @@ class SiteMonitor:
 
 async def call_across_sites(sites: Sites, phones: list[CustomerPhone]) -> dict[str, Any]:
     """Make calls within and across sites up to the customer's limit, and check the counts."""
-    wanted = len(phones)
-    pairs = [(phones[n], phones[(n + 1 + n % 3) % wanted]) for n in range(wanted)]
-    begun = await asyncio.gather(*(caller.call(callee.user) for caller, callee in pairs))
-    up = [status == 200 for status, _ in begun].count(True)
-    counted = lambda: sites.profile_sizes() == [wanted] * len(sites.machines)  # noqa: E731
+    expected = len(phones)
+    pairs = [(phones[n], phones[(n + 1 + n % 3) % expected]) for n in range(expected)]
+    results = await asyncio.gather(*(caller.call(callee.user) for caller, callee in pairs))
+    up = [status == 200 for status, _ in results].count(True)
+    counted = lambda: sites.profile_sizes() == [expected] * len(sites.hosts)  # noqa: E731
     await asyncio.to_thread(wait_until, counted, 10.0, 0.2)
     sizes = await asyncio.to_thread(sites.profile_sizes)
-    asked = [phone.challenged for phone in phones].count(1)
+    challenged_once = [phone.challenged_calls for phone in phones].count(1)
     over = [(await phone.call(phones[0].user))[0] for phone in (phones[0], phones[-1])]
-    ended = await asyncio.gather(*(call.send_request("BYE") for _, call in begun))
-    ids = [call.call_id for _, call in begun]
-    recorded = lambda: [sites.cdr_counts_by_call_id()[one] for one in ids].count(1)  # noqa: E731
-    await asyncio.to_thread(wait_until, lambda: recorded() == wanted, 20.0, 0.2)
+    ended = await asyncio.gather(*(call.send_request("BYE") for _, call in results))
+    ids = [call.call_id for _, call in results]
+    recorded = lambda: [sites.cdr_counts_by_call_id()[call_id] for call_id in ids].count(1)  # noqa: E731
+    await asyncio.to_thread(wait_until, lambda: recorded() == expected, 20.0, 0.2)
     await asyncio.sleep(2.0)  # give duplicates time to appear
     rang = [
-        one in callee.calls and not callee.counters.merged
-        for (_, callee), one in zip(pairs, ids, strict=True)
+        call_id in callee.calls and not callee.counters.merged
+        for (_, callee), call_id in zip(pairs, ids, strict=True)
     ]
     return {
-        "calls": wanted,
+        "calls": expected,
         "up": up,
         "ended": ended.count(200),
         "rang_once": sum(rang),
-        "asked_once": asked,
+        "asked_once": challenged_once,
         "counted_at_each_node": sizes,
         "over_the_limit": over,
         "recorded_once": recorded(),
@@ -353,9 +364,9 @@ async def power_off_first_site(
 ) -> dict[str, Any]:
     """Power off the first site's servers in turn and return the effects on both sites."""
     lost, spared = phones[::2], phones[1::2]
-    staying = [asyncio.ensure_future(one.stay_registered(args.interval)) for one in phones]
-    caller, *others = spared
-    watch = SiteMonitor(others)
+    staying = [asyncio.ensure_future(phone.stay_registered(args.interval)) for phone in phones]
+    caller, *customer_phones = spared
+    watch = SiteMonitor(customer_phones)
     line = await SharedPhoneSocket.open((SITE_VIRTUAL_IPS[1], 5060), HOME_IP)
     staying += [
         asyncio.ensure_future(watch.keep_pinging(line)),
@@ -365,18 +376,18 @@ async def power_off_first_site(
     await asyncio.sleep(BASELINE_DURATION_S)
     seen = {"other_site_before": watch.results()}
     watch.reset()
-    for what, number in (("server", holder), ("site", sum(NODES_BY_SITE[0]) - holder)):
-        await asyncio.to_thread(sites.machines[number].cut_power)
+    for scope, node_number in (("server", holder), ("site", sum(NODES_BY_SITE[0]) - holder)):
+        await asyncio.to_thread(sites.hosts[node_number].cut_power)
         began = time.monotonic()
         status, call = await caller.call(lost[0].user)
-        seen[f"{what}_lost"] = {"call_to_it": status, "after_s": seconds_since(began)}
+        seen[f"{scope}_lost"] = {"call_to_it": status, "after_s": seconds_since(began)}
         if status == 200:
             await call.send_request("BYE")
-        while any(one.registered_at < began for one in lost):
+        while any(phone.registered_at < began for phone in lost):
             await asyncio.sleep(0.05)
-        seen[f"{what}_lost"]["registered_again_s"] = seconds_since(began)
-        reached = [await caller.call(one.user) for one in lost]
-        seen[f"{what}_lost"]["reached"] = [status for status, _ in reached].count(200)
+        seen[f"{scope}_lost"]["registered_again_s"] = seconds_since(began)
+        reached = [await caller.call(phone.user) for phone in lost]
+        seen[f"{scope}_lost"]["reached"] = [status for status, _ in reached].count(200)
         await asyncio.gather(
             *(call.send_request("BYE") for status, call in reached if status == 200)
         )
@@ -387,24 +398,26 @@ async def power_off_first_site(
     return {**seen, "other_site": watch.results()}
 
 
-def seconds_since(began: float) -> float:
-    """Return the seconds elapsed since `began`, rounded."""
-    return round(time.monotonic() - began, 2)
+def seconds_since(started_at: float) -> float:
+    """Return the seconds elapsed since `started_at`, rounded."""
+    return round(time.monotonic() - started_at, 2)
 
 
 async def run_phases(sites: Sites, users: list[str], args: argparse.Namespace) -> dict[str, Any]:
     """Register the phones, run the calls and the outages, and return the results."""
     both = [(address, 5060) for address in SITE_VIRTUAL_IPS]
     phones = []
-    for number, user in enumerate(users):
-        first = number % 2
+    for node_number, user in enumerate(users):
+        first = node_number % 2
         where = [both[first], both[1 - first]]
         phones.append(CustomerPhone(user, await SharedPhoneSocket.open(where[0], HOME_IP), where))
     if not all(await asyncio.gather(*(phone.register() for phone in phones))):
         raise ServerFailed("not everybody could register")
 
     def knows():
-        return all(sites.has_registered_users(number, len(phones)) for number in sites.machines)
+        return all(
+            sites.has_registered_users(node_number, len(phones)) for node_number in sites.hosts
+        )
 
     if not await asyncio.to_thread(wait_until, knows, 10.0, 0.1):
         raise ServerFailed("not every node knows everybody")
@@ -420,7 +433,7 @@ async def run_phases(sites: Sites, users: list[str], args: argparse.Namespace) -
 
 def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     """Run the test and return the report and whether it passed."""
-    users = [f"u{number}" for number in range(args.phones)]
+    users = [f"u{node_number}" for node_number in range(args.phones)]
     folder.chmod(0o755)
     with NamespaceNetwork(nodes=4) as network, behind_a_nat(network):
         sites = Sites(network, folder, args.phones, users)
@@ -432,7 +445,7 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
             sites.stop()
     count, other = args.phones, seen["other_site"]
     good = (
-        {seen[each] for each in ("up", "ended", "rang_once", "asked_once", "recorded_once")}
+        {seen[item] for item in ("up", "ended", "rang_once", "asked_once", "recorded_once")}
         == {count}
         and seen["counted_at_each_node"] == [count] * 4
         and seen["over_the_limit"] == [486, 486]

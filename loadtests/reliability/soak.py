@@ -104,9 +104,9 @@ class SoakTestRun:
     def _print_progress(self, at: float) -> None:
         last = self.samples[-1]
         memory = sum(last.memory_by_process.values()) / MEGABYTE
-        figures = ", ".join(f"{last.metrics.get(name, 0)} {word}" for name, word in METRICS.items())
+        summary = ", ".join(f"{last.metrics.get(name, 0)} {word}" for name, word in METRICS.items())
         failures = len(self.traffic.counters.failures)
-        line = f"{at:6.0f} s: {memory:.1f} MB, {figures}, {failures} failures"
+        line = f"{at:6.0f} s: {memory:.1f} MB, {summary}, {failures} failures"
         print(line, file=sys.stderr, flush=True)
 
     async def _abandon_bindings(self) -> None:
@@ -131,11 +131,11 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
     """Return the growth during the second half, and whether it is within the limits."""
     half = samples[len(samples) // 2 :]
     hours = max(1.0 / 60, (half[-1].elapsed_s - half[0].elapsed_s) / HOUR_S) if half else 1.0
-    memory = second_half_growth_by_key(samples, lambda each: each.memory_by_process)
-    files = second_half_growth_by_key(samples, lambda each: each.open_fds_by_process)
-    figures = second_half_growth_by_key(samples, lambda each: each.metrics)
+    memory = second_half_growth_by_key(samples, lambda item: item.memory_by_process)
+    files = second_half_growth_by_key(samples, lambda item: item.open_fds_by_process)
+    metric_growth = second_half_growth_by_key(samples, lambda item: item.metrics)
     usual = {
-        name: sum(each.metrics.get(name, 0) for each in half) / max(1, len(half))
+        name: sum(item.metrics.get(name, 0) for item in half) / max(1, len(half))
         for name in METRICS
     }
     flat = {
@@ -143,13 +143,13 @@ def check_growth(samples: list[ResourceSample]) -> tuple[dict[str, Any], bool]:
         < max(MEGABYTE, MAX_GROWTH_BYTES_PER_HOUR * hours),
         "descriptors": max(files.values(), default=0) < 1,
         "in_use": all(
-            grew <= MAX_GROWTH_RATIO * usual[name] + 20 for name, grew in figures.items()
+            grew <= MAX_GROWTH_RATIO * usual[name] + 20 for name, grew in metric_growth.items()
         ),
     }
     found = {
         "memory_growth_bytes": memory,
         "descriptor_growth": files,
-        "in_use_growth": figures,
+        "in_use_growth": metric_growth,
         "in_use_on_average": {name: round(value) for name, value in usual.items()},
         "flat": flat,
     }

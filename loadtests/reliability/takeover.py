@@ -79,7 +79,7 @@ class PhoneGroup:
         self.new_users: list[Registrant] = []
         self.answered_at = self.gap_ended_at = time.monotonic()
         self.longest_outage_s = 0.0
-        self.refused: dict[int, int] = {}
+        self.rejected_count: dict[int, int] = {}
 
     async def start_traffic(self) -> None:
         """Establish all calls, or leave them ringing, and start pinging and registering."""
@@ -91,12 +91,12 @@ class PhoneGroup:
             for _ in range(SOCKET_COUNT)
         ]
         users = [
-            Registrant(f"callee{n}", one.phone_socket, self.counters)
-            for n, one in enumerate(phones)
+            Registrant(f"callee{n}", phone.phone_socket, self.counters)
+            for n, phone in enumerate(phones)
         ]
         await asyncio.gather(*(user.register(3600) for user in users))
-        for number in range(self.count):
-            at, kind = number % SOCKET_COUNT, CALL_KINDS[number % len(CALL_KINDS)]
+        for node_number in range(self.count):
+            at, kind = node_number % SOCKET_COUNT, CALL_KINDS[node_number % len(CALL_KINDS)]
             call = FailoverCall(callers[at], users[at].user, kind, phones[at])
             self.calls.append(call)
             self.tasks.append(asyncio.ensure_future(call.run()))
@@ -113,19 +113,19 @@ class PhoneGroup:
 
     def reset_measurements(self) -> None:
         """Reset the outage measurements."""
-        self.longest_outage_s, self.answered_at, self.refused = 0.0, time.monotonic(), {}
+        self.longest_outage_s, self.answered_at, self.rejected_count = 0.0, time.monotonic(), {}
         self.gap_ended_at = self.answered_at
 
-    async def keep_pinging(self, line: SharedPhoneSocket) -> None:
+    async def keep_pinging(self, phone_socket: SharedPhoneSocket) -> None:
         """Send OPTIONS pings continuously."""
-        line.default_handler = self.on_probe_response
-        for number in range(1_000_000):
-            line.send_options_ping(f"p{number}")
+        phone_socket.default_handler = self.on_probe_response
+        for node_number in range(1_000_000):
+            phone_socket.send_options_ping(f"p{node_number}")
             await asyncio.sleep(PING_INTERVAL_S)
 
-    def on_probe_response(self, answer: Packet) -> None:
-        if answer.status != 200:
-            self.refused[answer.status] = self.refused.get(answer.status, 0) + 1
+    def on_probe_response(self, response: Packet) -> None:
+        if response.status != 200:
+            self.rejected_count[response.status] = self.rejected_count.get(response.status, 0) + 1
             return
         now = time.monotonic()
         gap, self.answered_at = now - self.answered_at, now
@@ -137,12 +137,12 @@ class PhoneGroup:
         """Register new users continuously."""
         phone_socket.default_handler = partial(respond_in_dialog, phone_socket, is_up=True)
         pending = set()
-        for number in range(1_000_000):
+        for node_number in range(1_000_000):
             if self.failover_events.virtual_ip_moved.is_set():
                 break
-            one = Registrant(f"new{number}", phone_socket, self.counters)
-            self.new_users.append(one)
-            pending.add(asyncio.ensure_future(one.register(3600)))
+            registrant = Registrant(f"new{node_number}", phone_socket, self.counters)
+            self.new_users.append(registrant)
+            pending.add(asyncio.ensure_future(registrant.register(3600)))
             await asyncio.sleep(REGISTER_INTERVAL_S)
         await asyncio.gather(*pending)
 
@@ -157,7 +157,7 @@ class PhoneGroup:
             ):
                 break
             await asyncio.sleep(0.05)
-        silence = max(self.longest_outage_s, time.monotonic() - self.answered_at)
+        outage_s = max(self.longest_outage_s, time.monotonic() - self.answered_at)
         self.failover_events.about_to_fail.set()
         self.failover_events.virtual_ip_moved.set()
         await asyncio.sleep(1.0)
@@ -165,25 +165,25 @@ class PhoneGroup:
         probe, grow = self.tasks[-2:]
         await asyncio.wait([*self.tasks[:-2], grow], timeout=70)
         probe.cancel()
-        registered = [one for one in self.new_users if one.bound]
+        registered = [user for user in self.new_users if user.bound]
         line = await SharedPhoneSocket.open(self.server, self.host)
-        reached = await asyncio.gather(*(self.is_reachable(line, one.user) for one in registered))
+        reached = await asyncio.gather(*(self.is_reachable(line, user.user) for user in registered))
         return {
-            "silence_s": round(silence, 2),
+            "silence_s": round(outage_s, 2),
             "calls": self.count,
             "calls_lost": self.count - self.counters.answered - self.counters.cancelled,
             "registrations": len(registered),
             "registrations_lost": reached.count(False),
-            "refused": self.refused,
+            "refused": self.rejected_count,
             "failures": self.counters.failures[:5],
         }
 
     async def is_reachable(self, phone_socket: SharedPhoneSocket, user: str) -> bool:
         """Return True if a MESSAGE reaches a registered user, retrying after 503."""
-        uri, who = f"sip:{user}@{DOMAIN}", f"<sip:probe@{DOMAIN}>;tag=m"
-        for number in range(MAX_RETRIES):
+        uri, from_header = f"sip:{user}@{DOMAIN}", f"<sip:probe@{DOMAIN}>;tag=m"
+        for node_number in range(MAX_RETRIES):
             text = build_request(
-                phone_socket, "MESSAGE", uri, f"m{number}-{user}", 1, who, f"<{uri}>"
+                phone_socket, "MESSAGE", uri, f"m{node_number}-{user}", 1, from_header, f"<{uri}>"
             )
             answer = await UacTransaction(phone_socket, text).send_and_await_final(8.0)
             if answer is None or answer.status != 503:
@@ -300,20 +300,21 @@ class HighAvailabilityPair:
             if self.keepalived
             else PACEMAKER_BOOT_SCRIPT
         )
-        self.machines = {
-            number: SimulatedHost(network, number, folder, services) for number in network.nodes
+        self.hosts = {
+            node_number: SimulatedHost(network, node_number, folder, services)
+            for node_number in network.nodes
         }
-        for number, machine in self.machines.items():
-            other = 3 - number
+        for node_number, machine in self.hosts.items():
+            other = 3 - node_number
             text = (
                 SETTINGS
                 + (SHARED_DATABASE_SETTINGS if database else "")
                 + ("" if self.moves_service else CLUSTER_SETTINGS)
             )
             known = {
-                "number": number,
+                "number": node_number,
                 "other_number": other,
-                "own": node_static_address(number),
+                "own": node_static_address(node_number),
                 "other": node_static_address(other),
                 "virtual": VIRTUAL_IP,
                 "domain": DOMAIN,
@@ -334,7 +335,7 @@ class HighAvailabilityPair:
 
     def start(self) -> None:
         """Boot both hosts and wait until the service is up."""
-        for machine in self.machines.values():
+        for machine in self.hosts.values():
             machine.start()
         if self.keepalived:
             self.wait_for_condition(240, self.is_serving, "one address, and sipherd well")
@@ -342,9 +343,9 @@ class HighAvailabilityPair:
         self.wait_for_condition(
             90, lambda: "Online: [ node1 node2 ]" in self.status(), "both nodes online"
         )
-        first = self.machines[1]
+        first = self.hosts[1]
         # Mount each node's own directory at the same path.
-        for machine in self.machines.values():
+        for machine in self.hosts.values():
             machine.run("mkdir", "-p", "/run/sipherd", check=True)
             machine.run("mount", "--bind", str(machine.disk), "/run/sipherd", check=True)
         if self.has_database:
@@ -356,8 +357,8 @@ class HighAvailabilityPair:
 
     def status(self) -> str:
         if self.keepalived:
-            return "\n".join(map(self.health, self.machines))
-        return self.machines[1].run("crm_mon", "-1")
+            return "\n".join(map(self.health, self.hosts))
+        return self.hosts[1].run("crm_mon", "-1")
 
     def wait_for_condition(
         self, seconds: float, condition: Callable[[], bool], description: str
@@ -371,47 +372,51 @@ class HighAvailabilityPair:
     def virtual_ip_holders(self) -> list[int]:
         """Return the nodes that hold the virtual IP."""
         return [
-            number
-            for number, machine in self.machines.items()
+            node_number
+            for node_number, machine in self.hosts.items()
             if machine.process is not None
             and machine.process.poll() is None
             and f" {VIRTUAL_IP}/" in machine.run("ip", "-4", "-o", "addr", "show", "dev", "eth0")
         ]
 
-    def health(self, number: int) -> str:
+    def health(self, node_number: int) -> str:
         """Return the output of `sipherd health` on a node."""
         words = [str(sipherd_binary_path()), "health", "-c", "/run/sipherd/sipherd.toml"]
-        return self.machines[number].run(*words).strip()
+        return self.hosts[node_number].run(*words).strip()
 
     def is_serving(self) -> bool:
         holders = self.virtual_ip_holders()
-        where = holders if self.moves_service else self.machines
-        return len(holders) == 1 and all(self.health(number) == "serving" for number in where)
+        where = holders if self.moves_service else self.hosts
+        return len(holders) == 1 and all(
+            self.health(node_number) == "serving" for node_number in where
+        )
 
-    def signal(self, number: int, name: str) -> None:
+    def signal(self, node_number: int, name: str) -> None:
         """Send a signal to all sipherd processes on a node."""
-        self.machines[number].run("pkill", f"-{name}", "-f", "^sipherd: ")
+        self.hosts[node_number].run("pkill", f"-{name}", "-f", "^sipherd: ")
 
     def stop(self) -> None:
-        for machine in self.machines.values():
+        for machine in self.hosts.values():
             machine.cut_power()
 
 
-def build_pacemaker_resources(moves: bool) -> str:
+def build_pacemaker_resources(moves_service: bool) -> str:
     """Return the shipped Pacemaker resources with the test's IP, paths and longer timeouts."""
-    text = (SHIPPED_CONFIG_DIR / ("pacemaker-moving.crm" if moves else "pacemaker.crm")).read_text()
+    text = (
+        SHIPPED_CONFIG_DIR / ("pacemaker-moving.crm" if moves_service else "pacemaker.crm")
+    ).read_text()
     server = (
         f"params binary={sipherd_binary_path()} config=/run/sipherd/sipherd.toml user=root "
         "log=/run/sipherd/log"
     )
-    for shipped, here in (
+    for shipped, replacement in (
         ("ip=10.0.0.10 cidr_netmask=24", f"ip={VIRTUAL_IP} cidr_netmask=24 nic=eth0"),
         ("ocf:sipherd:sipherd", f"ocf:sipherd:sipherd {server}"),
         ("start timeout=60s op stop timeout=20s", "start timeout=180s op stop timeout=60s"),
         ("interval=10s timeout=10s", "interval=10s timeout=30s"),
     ):
         assert shipped in text, shipped
-        text = text.replace(shipped, here)
+        text = text.replace(shipped, replacement)
     return text
 
 
@@ -420,48 +425,48 @@ def sipherd_binary_path() -> Path:
     return Path(sys.executable).parent / "sipherd"
 
 
-def move_virtual_ip(pair: HighAvailabilityPair, holder: int) -> None:
+def move_virtual_ip(pair: HighAvailabilityPair, active_node: int) -> None:
     if pair.keepalived:
-        pair.machines[holder].run("pkill", "-TERM", "-x", "keepalived", check=True)
+        pair.hosts[active_node].run("pkill", "-TERM", "-x", "keepalived", check=True)
         return
-    words = ["--resource", "vip", "--node", f"node{3 - holder}"]
-    pair.machines[holder].run("crm_resource", "--move", *words, check=True)
+    words = ["--resource", "vip", "--node", f"node{3 - active_node}"]
+    pair.hosts[active_node].run("crm_resource", "--move", *words, check=True)
 
 
-def put_node_on_standby(pair: HighAvailabilityPair, holder: int) -> None:
-    pair.machines[holder].run("crm_standby", "-N", f"node{holder}", "-v", "on", check=True)
+def put_node_on_standby(pair: HighAvailabilityPair, active_node: int) -> None:
+    pair.hosts[active_node].run("crm_standby", "-N", f"node{active_node}", "-v", "on", check=True)
 
 
-def kill_active_server(pair: HighAvailabilityPair, holder: int) -> None:
-    pair.signal(holder, "KILL")
+def kill_active_server(pair: HighAvailabilityPair, active_node: int) -> None:
+    pair.signal(active_node, "KILL")
 
 
-def kill_both_servers(pair: HighAvailabilityPair, holder: int) -> None:
-    pair.signal(3 - holder, "KILL")
-    kill_active_server(pair, holder)
+def kill_both_servers(pair: HighAvailabilityPair, active_node: int) -> None:
+    pair.signal(3 - active_node, "KILL")
+    kill_active_server(pair, active_node)
 
 
-def freeze_active_server(pair: HighAvailabilityPair, holder: int) -> None:
-    pair.signal(holder, "STOP")
+def freeze_active_server(pair: HighAvailabilityPair, active_node: int) -> None:
+    pair.signal(active_node, "STOP")
 
 
-def break_config_and_kill(pair: HighAvailabilityPair, holder: int) -> None:
-    file = pair.machines[holder].disk / "sipherd.toml"
+def break_config_and_kill(pair: HighAvailabilityPair, active_node: int) -> None:
+    file = pair.hosts[active_node].disk / "sipherd.toml"
     file.write_text("nonsense\n" + file.read_text())
-    pair.signal(holder, "KILL")
+    pair.signal(active_node, "KILL")
 
 
-def cut_power(pair: HighAvailabilityPair, holder: int) -> None:
-    pair.machines[holder].cut_power()
+def cut_power(pair: HighAvailabilityPair, active_node: int) -> None:
+    pair.hosts[active_node].cut_power()
 
 
-def partition_nodes(pair: HighAvailabilityPair, holder: int) -> None:
-    for machine in pair.machines.values():
+def partition_nodes(pair: HighAvailabilityPair, active_node: int) -> None:
+    for machine in pair.hosts.values():
         machine.isolate(True)
 
 
-def restore_link(pair: HighAvailabilityPair, holder: int) -> None:
-    for machine in pair.machines.values():
+def restore_link(pair: HighAvailabilityPair, active_node: int) -> None:
+    for machine in pair.hosts.values():
         machine.isolate(False)
 
 
@@ -480,25 +485,25 @@ PACEMAKER_ONLY_EVENTS: Final = ("standby",)
 SPLIT_BRAIN_DURATION_S: Final = 10.0
 
 
-async def observe_event(pair: HighAvailabilityPair, event: str, calls: int) -> dict[str, Any]:
+async def observe_event(pair: HighAvailabilityPair, event: str, call_count: int) -> dict[str, Any]:
     """Trigger one event while the phones are active, and return what they observed."""
-    crowd = PhoneGroup((VIRTUAL_IP, 5060), HOME_IP, calls)
+    crowd = PhoneGroup((VIRTUAL_IP, 5060), HOME_IP, call_count)
     await crowd.start_traffic()
-    (holder,) = await asyncio.to_thread(pair.virtual_ip_holders)
+    (active_node,) = await asyncio.to_thread(pair.virtual_ip_holders)
     if event == "link back":
-        await asyncio.to_thread(partition_nodes, pair, holder)
+        await asyncio.to_thread(partition_nodes, pair, active_node)
         await asyncio.sleep(SPLIT_BRAIN_DURATION_S)
         crowd.reset_measurements()
     said = {
-        f"health_{number}": await asyncio.to_thread(pair.health, number)
-        for number in pair.machines
+        f"health_{node_number}": await asyncio.to_thread(pair.health, node_number)
+        for node_number in pair.hosts
         if event == "link back"
     }
-    await asyncio.to_thread(FAILOVER_EVENTS[event], pair, holder)
+    await asyncio.to_thread(FAILOVER_EVENTS[event], pair, active_node)
     await asyncio.sleep(2.0)
     seen = await crowd.finish_and_report()
     after = await asyncio.to_thread(pair.virtual_ip_holders)
-    return {"layout": pair.layout, "event": event, **seen, "from": holder, "to": after, **said}
+    return {"layout": pair.layout, "event": event, **seen, "from": active_node, "to": after, **said}
 
 
 @contextmanager
@@ -553,10 +558,10 @@ def run_database_if_needed(network: NamespaceNetwork, folder: Path, layout: str)
     if layout in LAYOUTS_WITHOUT_DATABASE:
         yield ""
         return
-    place = folder / "db"
-    place.mkdir()
+    path = folder / "db"
+    path.mkdir()
     with network.in_namespace(PHONES_NAMESPACE):
-        server = MariaDb(place, "--bind-address=0.0.0.0")
+        server = MariaDb(path, "--bind-address=0.0.0.0")
         server.start()
     try:
         server.sql(

@@ -118,9 +118,9 @@ class TransferTestRun:
         self, transport_name: str, user: str, response_status: str = "200 OK"
     ) -> Party:
         """Create a user agent with this username on the named shared transport."""
-        made = Party(user, self.transports[transport_name], response_status=response_status)
-        made.patience_s = WAIT_TIMEOUT_S
-        return made
+        party = Party(user, self.transports[transport_name], response_status=response_status)
+        party.patience_s = WAIT_TIMEOUT_S
+        return party
 
     def pause(self) -> None:
         """Sleep for a random think time."""
@@ -128,78 +128,78 @@ class TransferTestRun:
 
     # -- scenarios ---------------------------------------------------------------------------------
 
-    def establish_initial_call(self, number: int) -> tuple[CallParty, CallParty]:
+    def establish_initial_call(self, scenario_number: int) -> tuple[CallParty, CallParty]:
         """Set up a call from an external caller to Bob and return both parties."""
-        self.create_party("media", f"music{number}")
+        self.create_party("media", f"music{scenario_number}")
         caller, bob = (
-            self.create_party("outside", f"caller{number}"),
-            self.create_party("office", f"bob{number}"),
+            self.create_party("outside", f"caller{scenario_number}"),
+            self.create_party("office", f"bob{scenario_number}"),
         )
         bob.register()
-        ours, his = caller.establish_call_with_party(bob)
+        ours, dialog = caller.establish_call_with_party(bob)
         self.pause()
-        return (caller, ours), (bob, his)
+        return (caller, ours), (bob, dialog)
 
-    def blind(self, number: int) -> None:
+    def blind(self, scenario_number: int) -> None:
         """Run a blind transfer of the caller to a carrier number."""
-        caller, (bob, call) = self.establish_initial_call(number)
-        far = self.create_party("carrier", f"far{number}")
-        bob.refer(call, f"{far.user}@{DOMAIN}")
+        caller, (bob, call) = self.establish_initial_call(scenario_number)
+        party = self.create_party("carrier", f"far{scenario_number}")
+        bob.refer(call, f"{party.user}@{DOMAIN}")
         self.expect_transfer_done(bob, call)
-        self.check_connection_and_hang_up(caller, (far, far.incoming_dialog()))
+        self.check_connection_and_hang_up(caller, (party, party.incoming_dialog()))
 
-    def busy(self, number: int) -> None:
+    def busy(self, scenario_number: int) -> None:
         """Run a blind transfer to a busy number, after which the original call continues."""
-        caller, (bob, call) = self.establish_initial_call(number)
-        far = self.create_party("carrier", f"far{number}", "486 Busy Here")
-        bob.refer(call, f"{far.user}@{DOMAIN}")
+        caller, (bob, call) = self.establish_initial_call(scenario_number)
+        party = self.create_party("carrier", f"far{scenario_number}", "486 Busy Here")
+        bob.refer(call, f"{party.user}@{DOMAIN}")
         bob.expect("NOTIFY", "SIP/2.0 486")
         self.check_connection_and_hang_up(caller, (bob, call))
 
-    def consulted(self, number: int) -> None:
+    def consulted(self, scenario_number: int) -> None:
         """Run an attended transfer of the caller to a carrier number."""
-        caller, (bob, call) = self.establish_initial_call(number)
-        far = self.create_party("carrier", f"far{number}")
-        asking = bob.call(f"sip:{far.user}@{DOMAIN}")
+        caller, (bob, call) = self.establish_initial_call(scenario_number)
+        party = self.create_party("carrier", f"far{scenario_number}")
+        dialog = bob.call(f"sip:{party.user}@{DOMAIN}")
         self.pause()
-        bob.refer(call, f"{far.user}@{DOMAIN}", replaced_dialog=asking)
-        bob.expect("BYE", asking.call_id)
+        bob.refer(call, f"{party.user}@{DOMAIN}", replaced_dialog=dialog)
+        bob.expect("BYE", dialog.call_id)
         self.expect_transfer_done(bob, call)
-        self.check_connection_and_hang_up(caller, (far, far.incoming_dialog()))
+        self.check_connection_and_hang_up(caller, (party, party.incoming_dialog()))
 
-    def parked(self, number: int) -> None:
+    def parked(self, scenario_number: int) -> None:
         """Run a scenario in which Bob parks the caller and Carol retrieves the call."""
-        (caller, ours), (bob, call) = self.establish_initial_call(number)
-        bob.refer(call, f"park{number}@{DOMAIN}")
+        (caller, ours), (bob, call) = self.establish_initial_call(scenario_number)
+        bob.refer(call, f"park{scenario_number}@{DOMAIN}")
         self.expect_transfer_done(bob, call)
         self.pause()
-        carol = self.create_party("colleagues", f"carol{number}")
-        hers = carol.call(f"sip:park{number}@{DOMAIN}")
+        carol = self.create_party("colleagues", f"carol{scenario_number}")
+        dialog = carol.call(f"sip:park{scenario_number}@{DOMAIN}")
         caller.wait_until_bridged(ours, carol)
-        self.check_connection_and_hang_up((caller, ours), (carol, hers))
+        self.check_connection_and_hang_up((caller, ours), (carol, dialog))
 
     def expect_transfer_done(self, party: Party, call: Dialog) -> None:
         """Expect the transferor to get the final NOTIFY and a BYE."""
         party.expect("NOTIFY", "SIP/2.0 200")
         party.expect("BYE", call.call_id)
 
-    def check_connection_and_hang_up(self, *sides: CallParty) -> None:
+    def check_connection_and_hang_up(self, *parties: CallParty) -> None:
         """Check that INFO passes in both directions, then hang up from a random side."""
-        for (speaker, call), (listener, _) in (sides, sides[::-1]):
-            heard = len(listener.received_requests("INFO"))
+        for (speaker, call), (listener, _) in (parties, parties[::-1]):
+            info_count = len(listener.received_requests("INFO"))
             speaker.send_in_dialog(call)
-            listener.expect("INFO", after=heard)
+            listener.expect("INFO", after=info_count)
         self.pause()
-        (first, call), (second, _) = self.rng.sample(sides, 2)
+        (first, call), (second, _) = self.rng.sample(parties, 2)
         first.hang_up(call, second)
 
-    def run_scenario(self, kind: str, number: int) -> None:
+    def run_scenario(self, kind: str, scenario_number: int) -> None:
         """Run one scenario and record its success or failure."""
         try:
-            getattr(self, kind)(number)
-            self.completed[number] = kind
+            getattr(self, kind)(scenario_number)
+            self.completed[scenario_number] = kind
         except AssertionError as error:
-            self.failures.append(f"{kind} {number}: {error}")
+            self.failures.append(f"{kind} {scenario_number}: {error}")
 
     async def run_scenarios(self) -> int:
         """Run all scenarios while killing workers, and return the number of kills."""
@@ -208,11 +208,11 @@ class TransferTestRun:
         kinds = itertools.cycle(self.args.stories.split(","))
         with ThreadPoolExecutor(self.args.calls) as people:
             tasks = []
-            for number, kind in zip(range(self.args.calls), kinds, strict=False):
-                told = asyncio.get_running_loop().run_in_executor(
-                    people, self.run_scenario, kind, number
+            for scenario_number, kind in zip(range(self.args.calls), kinds, strict=False):
+                future = asyncio.get_running_loop().run_in_executor(
+                    people, self.run_scenario, kind, scenario_number
                 )
-                tasks.append(told)
+                tasks.append(future)
                 await asyncio.sleep(1 / self.args.rate)
             await asyncio.gather(*tasks)
         killing.cancel()
@@ -228,11 +228,11 @@ def cdrs_without_music(server: Sipherd) -> list[dict[str, Any]]:
 
 
 def final_accounting(
-    server: Sipherd, told: dict[int, str]
+    server: Sipherd, completed_scenarios: dict[int, str]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the actual and the expected final counts."""
-    wanted = sum(CDR_COUNT_BY_SCENARIO[kind] for kind in told.values())
-    wait_until(lambda: len(cdrs_without_music(server)) >= wanted, WAIT_TIMEOUT_S, 0.5)
+    expected = sum(CDR_COUNT_BY_SCENARIO[kind] for kind in completed_scenarios.values())
+    wait_until(lambda: len(cdrs_without_music(server)) >= expected, WAIT_TIMEOUT_S, 0.5)
     wait_until(lambda: not server.ctl("dlg_list")["count"], WAIT_TIMEOUT_S, 0.5)
     lines = cdrs_without_music(server)
     calls = Counter(int(SCENARIO_NUMBER_PATTERN.findall(line["call_id"])[0]) for line in lines)
@@ -248,15 +248,15 @@ def final_accounting(
             [
                 (line["callee"], line["reason"], line["code"], line["joined"])
                 for line in lines
-                if int(SCENARIO_NUMBER_PATTERN.findall(line["call_id"])[0]) == number
+                if int(SCENARIO_NUMBER_PATTERN.findall(line["call_id"])[0]) == scenario_number
             ]
-            for number, kind in told.items()
-            if calls[number] != CDR_COUNT_BY_SCENARIO[kind]
+            for scenario_number, kind in completed_scenarios.items()
+            if calls[scenario_number] != CDR_COUNT_BY_SCENARIO[kind]
         ],
         "ended_by_time": sum("Timeout" in line["reason"] for line in lines),
         "table_faults": server.run_table_check().returncode,
     }
-    return found, dict.fromkeys(found, 0) | {"records": wanted, "dids": wanted, "odd": []}
+    return found, dict.fromkeys(found, 0) | {"records": expected, "dids": expected, "odd": []}
 
 
 def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
@@ -268,22 +268,22 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any
     settings = SETTINGS.format(address=f"{CARRIER_IP}:{carrier}")
     began = time.monotonic()
     with Sipherd(folder, settings=settings) as server:
-        office = TransferTestRun(args, server, carrier)
-        kills = asyncio.run(office.run_scenarios())
-        found, right = final_accounting(server, office.completed)
+        test_run = TransferTestRun(args, server, carrier)
+        kills = asyncio.run(test_run.run_scenarios())
+        found, right = final_accounting(server, test_run.completed)
         tracebacks = server.count_tracebacks()
     report = {
         "seed": args.seed,
         "calls": args.calls,
         "kills": kills,
         "seconds": round(time.monotonic() - began, 1),
-        "told": Counter(office.completed.values()),
+        "told": Counter(test_run.completed.values()),
         **found,
         "tracebacks": tracebacks,
-        "failures": office.failures[:20],
-        "failure_count": len(office.failures),
+        "failures": test_run.failures[:20],
+        "failure_count": len(test_run.failures),
     }
-    return report, found == right and not office.failures and not tracebacks
+    return report, found == right and not test_run.failures and not tracebacks
 
 
 def parse_arguments(*words: str) -> argparse.Namespace:

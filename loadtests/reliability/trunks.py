@@ -79,7 +79,7 @@ class CallAttempt(OutgoingCall):
         self, phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random
     ) -> None:
         super().__init__(phone_socket, "49301234567", "answer", counters, rng)
-        self.is_refused = False
+        self.is_rejected = False
 
     async def place(self) -> None:
         self.transaction.send()
@@ -89,9 +89,9 @@ class CallAttempt(OutgoingCall):
         elif final.status == 200:
             await self.ack_talk_and_hang_up(final)
         else:
-            self.is_refused = final.status == 503
+            self.is_rejected = final.status == 503
             self.ack_failure(final)
-            if not self.is_refused:
+            if not self.is_rejected:
                 self.record_failure(final.first)
 
 
@@ -105,7 +105,7 @@ class CallBurst:
         counters: TrafficCounters,
         rng: random.Random,
     ):
-        self.waiting = attempts
+        self.pending_attempts = attempts
         self.answered = asyncio.Event()
         self.attempts = [
             BurstAttempt(self, lines[number % len(lines)], counters, rng)
@@ -115,12 +115,12 @@ class CallBurst:
     async def run(self) -> int:
         """Run all attempts and return how many were rejected."""
         await asyncio.gather(*(attempt.run() for attempt in self.attempts))
-        return sum(attempt.is_refused for attempt in self.attempts)
+        return sum(attempt.is_rejected for attempt in self.attempts)
 
     def count_response(self) -> None:
         """Count one attempt that has received its final response."""
-        self.waiting -= 1
-        if self.waiting == 0:
+        self.pending_attempts -= 1
+        if self.pending_attempts == 0:
             self.answered.set()
 
 
@@ -151,14 +151,14 @@ class BurstAttempt(CallAttempt):
 
 
 async def keep_dialling(
-    phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random, until: float
+    phone_socket: SharedPhoneSocket, counters: TrafficCounters, rng: random.Random, deadline: float
 ) -> int:
     """Redial from one phone until the deadline, and return the number of rejections."""
     refused = 0
-    while time.monotonic() < until:
+    while time.monotonic() < deadline:
         attempt = CallAttempt(phone_socket, counters, rng)
         await attempt.run()
-        refused += attempt.is_refused
+        refused += attempt.is_rejected
         await asyncio.sleep(rng.uniform(0.0, 0.1))
     return refused
 
@@ -256,7 +256,7 @@ class TrunkLimitRun:
             while time.monotonic() < deadline:
                 attempt = CallAttempt(line, self.counters, self.rng)
                 await attempt.run()
-                if not attempt.is_refused:
+                if not attempt.is_rejected:
                     break
                 self.rejected_while_idle += 1
             else:
@@ -277,7 +277,7 @@ class TrunkLimitRun:
         self,
         name: str,
         nodes: tuple[ClusterNode, ...],
-        meanwhile: Callable[[], Awaitable[None]] | None = None,
+        concurrent_action: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """Wait until the quotas add up, run a burst, and wait until all counts are zero."""
         counted = time.monotonic()
@@ -301,9 +301,9 @@ class TrunkLimitRun:
             for line in lines
             for _ in range(PHONE_COUNT // len(lines))
         ]
-        if meanwhile is not None:
+        if concurrent_action is not None:
             await asyncio.sleep(0.2)
-            await meanwhile()
+            await concurrent_action()
         refused += sum(await asyncio.gather(*phones))
         seconds = time.monotonic() - began
         for line in lines:
@@ -325,9 +325,9 @@ class TrunkLimitRun:
         """Return the sum of the nodes' cluster-wide call counts."""
         return sum(map(gateway_call_count, nodes))
 
-    def wait_for_condition(self, complaint: str, condition: Callable[[], bool]) -> None:
+    def wait_for_condition(self, failure_message: str, condition: Callable[[], bool]) -> None:
         if not wait_until(condition, WAIT_TIMEOUT_S, 0.05):
-            raise ServerFailed(f"{complaint}: {[node.log[-2000:] for node in self.nodes]}")
+            raise ServerFailed(f"{failure_message}: {[node.log[-2000:] for node in self.nodes]}")
 
 
 def gateway_call_count(node: ClusterNode) -> int:
@@ -354,7 +354,7 @@ def run_load_test(args: argparse.Namespace, folder: Path) -> tuple[Report, bool]
         "left_at_carrier": len(run.carrier.active_calls),
         "failures": run.counters.failures[:20],
     }
-    full = all(each["most"] == args.limit for each in run.rounds.values())
+    full = all(item["most"] == args.limit for item in run.rounds.values())
     return report, full and not (
         run.carrier.limit_violations or run.counters.failures or run.carrier.active_calls
     )

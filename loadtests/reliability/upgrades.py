@@ -66,9 +66,9 @@ class UpgradableServer(Sipherd):
 
     def __init__(self, folder: Path, settings: str = "") -> None:
         super().__init__(folder, capacity=CAPACITY, settings=settings)
-        place = folder / "programs"
-        place.mkdir()
-        self.programs = InstalledVersions(place)
+        path = folder / "programs"
+        path.mkdir()
+        self.programs = InstalledVersions(path)
 
     def spawn(self) -> None:
         """Start the server through the symlink, outside any version's directory."""
@@ -96,39 +96,41 @@ class OptionsPinger:
 
     def __init__(self) -> None:
         self.sockets: list[SharedPhoneSocket] = []
-        self.sent: dict[str, float] = {}
+        self.sent_at_by_call_id: dict[str, float] = {}
         self.response_times: list[tuple[float, float]] = []  # (send time, response time)
         self.ended = False
 
     async def run(self, address: tuple[str, int]) -> None:
         """Send pings until `ended` is set."""
         self.sockets = [await SharedPhoneSocket.open(address) for _ in range(16)]
-        number = 0
+        upgrade_number = 0
         while not self.ended:
-            self.probe(self.sockets[number % len(self.sockets)], f"gap-{number}")
-            number += 1
+            self.probe(self.sockets[upgrade_number % len(self.sockets)], f"gap-{upgrade_number}")
+            upgrade_number += 1
             await asyncio.sleep(PING_INTERVAL_S)
         await asyncio.sleep(PING_TIMEOUT_S)
         for line in self.sockets:
             line.close()
 
-    def probe(self, line: SharedPhoneSocket, name: str) -> None:
+    def probe(self, phone_socket: SharedPhoneSocket, name: str) -> None:
         """Send one ping and record its response time when the response arrives."""
-        self.sent[name] = time.monotonic()
+        self.sent_at_by_call_id[name] = time.monotonic()
 
         def answered(_: Packet) -> None:
-            line.handlers_by_call_id.pop(name, None)
-            began = self.sent.pop(name)
+            phone_socket.handlers_by_call_id.pop(name, None)
+            began = self.sent_at_by_call_id.pop(name)
             self.response_times.append((began, time.monotonic() - began))
 
-        line.handlers_by_call_id[name] = answered
-        line.send_options_ping(name)
+        phone_socket.handlers_by_call_id[name] = answered
+        phone_socket.send_options_ping(name)
 
     def longest_response_time(self, since: float) -> float:
         """Return the longest response time of pings sent since `since`, including pending ones."""
         now = time.monotonic()
         waits = [wait for began, wait in self.response_times if began >= since]
-        return max([*waits, *(now - began for began in self.sent.values())], default=0.0)
+        return max(
+            [*waits, *(now - began for began in self.sent_at_by_call_id.values())], default=0.0
+        )
 
 
 class UpgradeTestRun:
@@ -142,7 +144,7 @@ class UpgradeTestRun:
         self.pinger = OptionsPinger()
         self.problems: list[str] = []
         self.durations_s: list[float] = []
-        self.gaps_s: list[float] = []
+        self.longest_response_times_s: list[float] = []
         self.samples: list[ResourceSample] = []
 
     async def install_and_upgrade(self, version: str, edits: Edits, outcome: str) -> float:
@@ -158,11 +160,11 @@ class UpgradeTestRun:
             await asyncio.sleep(POLL_S)
         return time.monotonic() - began
 
-    async def run_failing_upgrade(self, number: int) -> None:
+    async def run_failing_upgrade(self, upgrade_number: int) -> None:
         """Trigger a failing upgrade and wait until it has been rolled back."""
         before = set(self.server.versions_by_pid().values())
         await self.install_and_upgrade(
-            f"{number + 2}-failing", FAILING_VERSION_EDITS, "upgrade failed"
+            f"{upgrade_number + 2}-failing", FAILING_VERSION_EDITS, "upgrade failed"
         )
         until = time.monotonic() + WAIT_TIMEOUT_S
         while not (found := set(self.server.versions_by_pid().values())) or found - before:
@@ -171,11 +173,11 @@ class UpgradeTestRun:
                 return
             await asyncio.sleep(POLL_S)
 
-    async def upgrade(self, number: int) -> None:
+    async def upgrade(self, upgrade_number: int) -> None:
         """Upgrade once and check that all serving processes run the new version."""
-        version, began = str(number + 2), time.monotonic()
+        version, began = str(upgrade_number + 2), time.monotonic()
         if self.args.failing:
-            await self.run_failing_upgrade(number)
+            await self.run_failing_upgrade(upgrade_number)
         self.durations_s.append(
             await self.install_and_upgrade(version, {}, f" upgraded version={version} ")
         )
@@ -183,7 +185,7 @@ class UpgradeTestRun:
         if found[0] != version or found.count(version) < 3 + self.server.workers:
             self.problems.append(f"upgrade to {version}: {found}")
         await asyncio.sleep(0.5)
-        self.gaps_s.append(self.pinger.longest_response_time(began))
+        self.longest_response_times_s.append(self.pinger.longest_response_time(began))
 
     async def keep_reloading(self) -> None:
         """Send SIGHUP periodically, regardless of upgrades in progress."""
@@ -198,10 +200,12 @@ class UpgradeTestRun:
         reloading = asyncio.ensure_future(self.keep_reloading()) if self.args.reloads else None
         prober = asyncio.ensure_future(self.pinger.run((self.server.host, self.server.port)))
         await asyncio.sleep(1.0)
-        for number in range(self.args.times):
-            await self.upgrade(number)
-            self.samples.append(take_sample(self.server, float(number)))
-            print(f"{number + 1} upgrades, {len(self.problems)} went wrong", file=sys.stderr)
+        for upgrade_number in range(self.args.times):
+            await self.upgrade(upgrade_number)
+            self.samples.append(take_sample(self.server, float(upgrade_number)))
+            print(
+                f"{upgrade_number + 1} upgrades, {len(self.problems)} went wrong", file=sys.stderr
+            )
             await asyncio.sleep(self.args.pause)
         if reloading is not None:
             reloading.cancel()
@@ -223,12 +227,12 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         asyncio.run(upgrades.run())
         bindings = compare_bindings(upgrades.traffic, read_contacts_by_user(server))
         counted = ("upgrades", "reloads", "restarts", "receive_drops")
-        figures = read_statistics(server, *(f"sipherd:{name}" for name in counted))
+        statistics = read_statistics(server, *(f"sipherd:{name}" for name in counted))
         alive = processes.is_process_alive(server.pid)
         tracebacks = server.count_tracebacks()
-    grew = second_half_growth_by_key(upgrades.samples, lambda each: each.memory_by_process)
-    files = second_half_growth_by_key(upgrades.samples, lambda each: each.open_fds_by_process)
-    gaps, taken = sorted(upgrades.gaps_s), sorted(upgrades.durations_s)
+    grew = second_half_growth_by_key(upgrades.samples, lambda item: item.memory_by_process)
+    files = second_half_growth_by_key(upgrades.samples, lambda item: item.open_fds_by_process)
+    gaps, taken = sorted(upgrades.longest_response_times_s), sorted(upgrades.durations_s)
     report = {
         "times": args.times,
         "seconds": round(time.monotonic() - began, 1),
@@ -238,10 +242,10 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         "gap_p50_ms": round(1e3 * gaps[len(gaps) // 2], 1) if gaps else None,
         "gap_max_ms": round(1e3 * gaps[-1], 1) if gaps else None,
         "probes": len(upgrades.pinger.response_times),
-        "probes_lost": len(upgrades.pinger.sent),
+        "probes_lost": len(upgrades.pinger.sent_at_by_call_id),
         "bindings": bindings,
         **traffic_report(upgrades.traffic),
-        **figures,
+        **statistics,
         "memory_growth_bytes": grew,
         "descriptor_growth": files,
         "tracebacks": tracebacks,
@@ -253,11 +257,11 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
     good = (
         alive
         and not upgrades.problems
-        and not upgrades.pinger.sent
+        and not upgrades.pinger.sent_at_by_call_id
         and not upgrades.traffic.counters.failures
         and not (bindings["missing"] or bindings["surplus"])
-        and figures["sipherd:upgrades"] == args.times
-        and not (figures["sipherd:restarts"] or figures["sipherd:receive_drops"])
+        and statistics["sipherd:upgrades"] == args.times
+        and not (statistics["sipherd:restarts"] or statistics["sipherd:receive_drops"])
         and gaps[-1] < args.gap
         and grew.get(supervisor, 0) < MAX_GROWTH_BYTES
         and files.get(supervisor, 0) < max(args.times, MAX_OPEN_FILE_GROWTH)

@@ -40,9 +40,9 @@ def read_contact_by_user(server: Sipherd) -> dict[str, str]:
     }
 
 
-def time_kill_and_restart(server: Sipherd, how: str) -> float:
+def time_kill_and_restart(server: Sipherd, kill_mode: str) -> float:
     """Kill and restart the server, and return the measured seconds."""
-    if how == "everything":
+    if kill_mode == "everything":
         server.kill_everything()
         return server.start()
     killed = time.monotonic()
@@ -78,12 +78,12 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         time.sleep(REGISTRATION_WAIT_S if load else 0.0)
         times = [time_kill_and_restart(server, args.how) for _ in range(args.times)]
         warm = max(times)
-        meanwhile = load.result() if load else {"gave_up": 0, "refused": 0}
+        load_result = load.result() if load else {"gave_up": 0, "refused": 0}
         began = time.monotonic()
         found = read_contact_by_user(server)
         dump_seconds = time.monotonic() - began
-        wanted = {f"u{i}": f"sip:u{i}@{own};transport=udp" for i in range(args.phones)}
-        missing = [user for user, contact in wanted.items() if found.get(user) != contact]
+        expected = {f"u{i}": f"sip:u{i}@{own};transport=udp" for i in range(args.phones)}
+        missing = [user for user, contact in expected.items() if found.get(user) != contact]
         count = server.statistics("usrloc:")["usrloc:registered_users"]
         refreshed = run_load_generator(server, "refresh", "-u", 1_000, "-w", 16, "-d", 0.5)
         check = server.run_table_check()
@@ -98,7 +98,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         "times": args.times,
         "warm_start_s": round(warm, 3),
         "warm_start_p50_s": round(median(times), 3),
-        "meanwhile": meanwhile,
+        "meanwhile": load_result,
         "limit_s": args.limit,
         "found": len(found),
         "registered_users": count,
@@ -117,7 +117,7 @@ def run(args: argparse.Namespace, folder: Path) -> tuple[dict[str, Any], bool]:
         and warm < args.limit
         and check.returncode == 0
         and status == 0
-        and not (meanwhile["gave_up"] or meanwhile["refused"])
+        and not (load_result["gave_up"] or load_result["refused"])
         and not report["tracebacks"]
     )
     return report, good

@@ -14,16 +14,16 @@ from typing import Any
 from loadtests.machine.namespaces import EXIT_NOT_PERMITTED, NamespacesNotPermitted
 
 Report = dict[str, Any]
-Measure = Callable[[argparse.Namespace, Path], tuple[Report, bool]]
+MeasureFunction = Callable[[argparse.Namespace, Path], tuple[Report, bool]]
 
 
-def build_option_parser(about: str | None, **defaults: Any) -> argparse.ArgumentParser:
+def build_option_parser(description: str | None, **defaults: Any) -> argparse.ArgumentParser:
     """Build an argument parser from keyword defaults, or (default, help text) pairs.
 
-    `about`, usually the module's docstring, is shown by `--help`.
+    `description`, usually the module's docstring, is shown by `--help`.
     """
     raw = argparse.RawDescriptionHelpFormatter
-    parser = argparse.ArgumentParser(description=about, formatter_class=raw)
+    parser = argparse.ArgumentParser(description=description, formatter_class=raw)
     for name, default in defaults.items():
         value, meaning = default if isinstance(default, tuple) else (default, None)
         flag = f"--{name.replace('_', '-')}"
@@ -32,7 +32,7 @@ def build_option_parser(about: str | None, **defaults: Any) -> argparse.Argument
 
 
 def run_and_report(
-    run: Measure, args: argparse.Namespace, show: Callable[[Report], None] | None = None
+    run: MeasureFunction, args: argparse.Namespace, show: Callable[[Report], None] | None = None
 ) -> int:
     """Run a test in a temporary directory, print its JSON report, and return the exit status."""
     name = Path(inspect.getfile(run)).stem

@@ -9,11 +9,11 @@ from pathlib import Path
 QUANTILES = (0.5, 0.95, 0.99)
 
 
-def percentile(ordered: list[float], share: float) -> float:
-    """Return the `share` quantile of a sorted list, or 0 if the list is empty."""
-    if not ordered:
+def percentile(sorted_values: list[float], quantile: float) -> float:
+    """Return the `quantile` quantile of a sorted list, or 0 if the list is empty."""
+    if not sorted_values:
         return 0.0
-    return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
+    return sorted_values[min(len(sorted_values) - 1, int(quantile * len(sorted_values)))]
 
 
 @dataclass(frozen=True)
@@ -68,24 +68,30 @@ class ChartPanel:
 
 def draw_timeline(timeline: Timeline, path: Path, title: str) -> None:
     """Draw rate, latency, failures and other events over time as a PNG file."""
-    at = [each.elapsed_s for each in timeline.seconds]
+    at = [second.elapsed_s for second in timeline.seconds]
     latencies = {
-        f"p{share * 100:.0f}": [each.latency_percentiles_ms[number] for each in timeline.seconds]
+        f"p{share * 100:.0f}": [
+            second.latency_percentiles_ms[number] for second in timeline.seconds
+        ]
         for number, share in enumerate(QUANTILES)
     }
     panels = [
-        ChartPanel("operations / s", {"": [each.operation_count for each in timeline.seconds]}, at),
+        ChartPanel(
+            "operations / s", {"": [second.operation_count for second in timeline.seconds]}, at
+        ),
         ChartPanel("ms", latencies, at, is_logarithmic=True),
         ChartPanel(
             "failures / s",
-            {"": [each.failure_count for each in timeline.seconds]},
+            {"": [second.failure_count for second in timeline.seconds]},
             at,
             is_bar_chart=True,
         ),
     ]
-    names = sorted({name for each in timeline.seconds for name in each.events})
+    names = sorted({name for second in timeline.seconds for name in second.events})
     if names:
-        events = {name: [each.events.get(name, 0) for each in timeline.seconds] for name in names}
+        events = {
+            name: [second.events.get(name, 0) for second in timeline.seconds] for name in names
+        }
         panels.insert(2, ChartPanel("events / s", events, at, is_logarithmic=True))
     draw_panels(panels, path, title)
 

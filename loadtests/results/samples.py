@@ -28,12 +28,12 @@ def take_sample(server: Sipherd, at: float, names: Sequence[str] = ()) -> Resour
     """Sample all of the server's processes and the named statistics."""
     titles = {pid: processes.process_title(pid) for pid in processes.process_tree_pids(server.pid)}
     ours = {pid: title for pid, title in titles.items() if title.startswith("sipherd: ")}
-    figures = read_statistics(server, *names) if names else {}
+    statistics = read_statistics(server, *names) if names else {}
     return ResourceSample(
         at,
         {title: processes.private_memory_bytes(pid) for pid, title in ours.items()},
         {title: processes.count_open_fds(pid) for pid, title in ours.items()},
-        figures,
+        statistics,
     )
 
 
@@ -61,35 +61,39 @@ def fitted_growth(points: Sequence[tuple[float, float]]) -> float:
 
 
 def second_half_growth_by_key(
-    samples: Sequence[ResourceSample], of: Callable[[ResourceSample], dict[str, int]]
+    samples: Sequence[ResourceSample], values_of: Callable[[ResourceSample], dict[str, int]]
 ) -> dict[str, int]:
     """Return the growth in a run's second half for each key present in all its samples."""
     half = samples[len(samples) // 2 :]
-    names = set.intersection(*(set(of(each)) for each in half)) if half else set()
+    names = set.intersection(*(set(values_of(item)) for item in half)) if half else set()
     return {
-        name: round(fitted_growth([(each.elapsed_s, of(each)[name]) for each in half]))
+        name: round(fitted_growth([(item.elapsed_s, values_of(item)[name]) for item in half]))
         for name in names
     }
 
 
 def draw_samples(
-    samples: Sequence[ResourceSample], path: Path, title: str, *more: ChartPanel
+    samples: Sequence[ResourceSample], path: Path, title: str, *extra_panels: ChartPanel
 ) -> None:
     """Draw memory, descriptors and statistics over time as a PNG file."""
-    at = [each.elapsed_s for each in samples]
-    names = sorted({name for each in samples for name in each.memory_by_process})
+    at = [sample.elapsed_s for sample in samples]
+    names = sorted({name for sample in samples for name in sample.memory_by_process})
     memory = {
         name.removeprefix("sipherd: "): [
-            each.memory_by_process.get(name, 0) / MEGABYTE for each in samples
+            sample.memory_by_process.get(name, 0) / MEGABYTE for sample in samples
         ]
         for name in names
     }
-    files = {"": [float(sum(each.open_fds_by_process.values())) for each in samples]}
+    files = {"": [float(sum(sample.open_fds_by_process.values())) for sample in samples]}
     figures = {
-        name: [float(each.metrics.get(name, 0)) for each in samples]
-        for name in sorted({name for each in samples for name in each.metrics})
+        name: [float(sample.metrics.get(name, 0)) for sample in samples]
+        for name in sorted({name for sample in samples for name in sample.metrics})
     }
-    panels = [*more, ChartPanel("MB of memory", memory, at), ChartPanel("open files", files, at)]
+    panels = [
+        *extra_panels,
+        ChartPanel("MB of memory", memory, at),
+        ChartPanel("open files", files, at),
+    ]
     if figures:
         panels.append(ChartPanel("in use", figures, at, is_logarithmic=True))
     draw_panels(panels, path, title)

@@ -13,13 +13,13 @@ The string below a counter is its help text in `sipherd ctl help statistics` and
 from typing import Final
 
 MEASURES_AT: Final = 256  # first column reserved for the message counts and latency histograms
-MEASURES: Final = 1_320  # number of reserved columns
+MEASURE_COLUMN_COUNT: Final = 1_320  # number of reserved columns
 _counter_names: list[str] = []
 
 
 def column_of(index: int) -> int:
     """Return the shared memory column of the counter at this index of `NAMES`."""
-    return index if index < MEASURES_AT else index + MEASURES
+    return index if index < MEASURES_AT else index + MEASURE_COLUMN_COUNT
 
 
 def counter(name: str) -> int:
@@ -509,7 +509,7 @@ REFUSALS_OVERLOAD: Final = counter("sipherd:refusals_overload")
 """Out-of-dialog requests rejected because of too many transactions or dialogs."""
 REFUSALS_REQUEST: Final = counter("sipherd:refusals_request")
 """Out-of-dialog requests rejected because they violate SIP, such as Max-Forwards 0."""
-REFUSALS_FAULT: Final = counter("sipherd:refusals_fault")
+REFUSALS_INTERNAL_ERROR: Final = counter("sipherd:refusals_fault")
 """Out-of-dialog requests rejected because of an error in the policy."""
 REFUSALS_POLICY: Final = counter("sipherd:refusals_policy")
 """Out-of-dialog requests rejected by a decision of the policy."""

@@ -48,8 +48,8 @@ class RejectedWrites:
         serial = self.page.change_serial
         if serial != self._loaded_change_serial:
             self._loaded_change_serial = serial
-            self.uncertain_before, *marks = array("Q", self.page.read() or bytes(8))
-            self.change_hashes = frozenset(marks)
+            self.uncertain_before, *change_hashes = array("Q", self.page.read() or bytes(8))
+            self.change_hashes = frozenset(change_hashes)
         return serial != 0
 
 
@@ -61,8 +61,8 @@ class RejectedWriteLog:
 
     def __init__(self, page: SharedByteString) -> None:
         self.page = page
-        self.uncertain_before, *marks = array("Q", page.read() or bytes(8))
-        self.change_hashes = deque(marks, MAX_REJECTED_WRITES)
+        self.uncertain_before, *change_hashes = array("Q", page.read() or bytes(8))
+        self.change_hashes = deque(change_hashes, MAX_REJECTED_WRITES)
 
     def add(self, change_hashes: Iterable[int], position: int) -> None:
         """Tell the workers, through shared memory, which registration writes the database rejected.

@@ -98,8 +98,8 @@ def encode_sync_request(tables_hash: int, first_bucket: int, bucket_checksums: a
 def encode_sync_response(tables_hash: int, response: RowSyncResponse) -> bytes:
     """Serialize the response that sends a peer the provisioned rows in which it differs."""
     records = [tuple(record) for record in response.records]
-    told = {"columns": response.columns, "rows": records, "next": response.next_bucket}
-    return _MESSAGE_HEADER_STRUCT.pack(SYNC_RESPONSE, tables_hash) + _encode_json(told)
+    document = {"columns": response.columns, "rows": records, "next": response.next_bucket}
+    return _MESSAGE_HEADER_STRUCT.pack(SYNC_RESPONSE, tables_hash) + _encode_json(document)
 
 
 def encoded_record_size(record: ProvisionedRecord) -> int:
@@ -123,8 +123,8 @@ def decode(data: bytes) -> tuple[int, int, int | tuple[int, array[int]] | RowSyn
             return kind, mark, _ROOT_HASH_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)[0]
         if kind == SYNC_REQUEST:
             (first,) = _BUCKET_INDEX_STRUCT.unpack_from(data, _MESSAGE_HEADER_STRUCT.size)
-            at = _MESSAGE_HEADER_STRUCT.size + _BUCKET_INDEX_STRUCT.size
-            sums = array("Q", data[at : at + 8 * BUCKETS])
+            offset = _MESSAGE_HEADER_STRUCT.size + _BUCKET_INDEX_STRUCT.size
+            sums = array("Q", data[offset : offset + 8 * BUCKETS])
             if len(sums) != BUCKETS:
                 raise ValueError("truncated query")
             return kind, mark, (first, _swap_if_big_endian(sums))
@@ -144,12 +144,16 @@ def _parse_sync_response(document: dict[str, Any]) -> RowSyncResponse:
         str(table): [str(name) for name in names] for table, names in document["columns"].items()
     }
     records = []
-    for table, key, version, told, rows in document["rows"]:
+    for table, key, version, checksum, rows in document["rows"]:
         width = len(columns[table])
-        numbers = all(isinstance(each, int) and 0 <= each <= MAX_BIGINT for each in (version, told))
-        if not numbers or any(len(row) != width for row in rows) or bool(told) != bool(rows):
+        numbers = all(
+            isinstance(item, int) and 0 <= item <= MAX_BIGINT for item in (version, checksum)
+        )
+        if not numbers or any(len(row) != width for row in rows) or bool(checksum) != bool(rows):
             raise ValueError("inconsistent record")
-        records.append(ProvisionedRecord(table, [str(each) for each in key], version, told, rows))
+        records.append(
+            ProvisionedRecord(table, [str(item) for item in key], version, checksum, rows)
+        )
     return RowSyncResponse(columns, records, int(document["next"]))
 
 
@@ -158,9 +162,9 @@ def _json_default(value: Any) -> str:
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else str(value)
 
 
-def _swap_if_big_endian(sums: array[int]) -> array[int]:
+def _swap_if_big_endian(checksums: array[int]) -> array[int]:
     """Convert checksums between host byte order and the little-endian wire order."""
     if sys.byteorder == "big":
-        sums = array("Q", sums)
-        sums.byteswap()
-    return sums
+        checksums = array("Q", checksums)
+        checksums.byteswap()
+    return checksums

@@ -86,16 +86,16 @@ def _nullable_text_column(name: str, width: int) -> Column[Any]:
 
 
 def _number_column(name: str, default: int | None, kind: Any = UNSIGNED) -> Column[Any]:
-    given = None if default is None else str(default)
-    return Column(name, kind, nullable=False, server_default=given)
+    server_default = None if default is None else str(default)
+    return Column(name, kind, nullable=False, server_default=server_default)
 
 
 def _last_modified_column() -> Column[Any]:
     return Column("last_modified", TIME, nullable=False, server_default=NEVER_MODIFIED)
 
 
-def _table(name: str, *parts: Any, **more: Any) -> Table:
-    return Table(name, METADATA, *parts, **TABLE_OPTIONS, **more)
+def _table(name: str, *parts: Any, **options: Any) -> Table:
+    return Table(name, METADATA, *parts, **TABLE_OPTIONS, **options)
 
 
 version = _table(
@@ -347,7 +347,7 @@ dialplan = _table(
 )
 
 
-def _accounting_table(name: str, *more: Column[Any]) -> Table:
+def _accounting_table(name: str, *extra_columns: Column[Any]) -> Table:
     return _table(
         name,
         _id_column(),
@@ -358,7 +358,7 @@ def _accounting_table(name: str, *more: Column[Any]) -> Table:
         _text_column("sip_code", 3),
         _text_column("sip_reason", 32),
         Column("time", TIME, nullable=False),
-        *more,
+        *extra_columns,
         _number_column("setuptime", 0),
         Column("created", TIME, nullable=True),
         Index("callid_idx" if name == "acc" else "missed_callid_idx", "callid"),

@@ -96,7 +96,7 @@ def upsert_unless_older(version_column: VersionColumn, dialect: str) -> Insert:
         version_column.marker_length,
     )
     (key,) = table.primary_key.columns
-    names = [each.name for each in table.columns if each is not key]
+    names = [item.name for item in table.columns if item is not key]
     if dialect in ON_CONFLICT_INSERTS:
         insert = ON_CONFLICT_INSERTS[dialect](table)
         new, old = insert.excluded, f"{table.name}."
@@ -267,10 +267,10 @@ def upsert_provisioned_state(dialect: str) -> Insert | TextClause:
     table = schema.provisioned
     if dialect in ON_CONFLICT_INSERTS:
         insert = ON_CONFLICT_INSERTS[dialect](table)
-        names = [each.name for each in table.columns if not each.primary_key]
+        names = [column.name for column in table.columns if not column.primary_key]
         return insert.on_conflict_do_update(
             index_elements=[table.c.id], set_={name: insert.excluded[name] for name in names}
         )
-    names = [each.name for each in table.columns]
+    names = [column.name for column in table.columns]
     values = ", ".join(f":{name}" for name in names)
     return text(f"REPLACE INTO {table.name} ({', '.join(names)}) VALUES ({values})")

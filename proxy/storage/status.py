@@ -13,5 +13,7 @@ def persisted_removal_version(storage_status: bytes, table_id: int) -> int:
     `storage_status` is the JSON status that the storage process publishes. The result is 0 until
     that process has published a version for the table.
     """
-    said = orjson.loads(storage_status).get(PERSISTED_REMOVALS_KEY, {}) if storage_status else {}
-    return int(said.get(str(table_id), 0))
+    versions = (
+        orjson.loads(storage_status).get(PERSISTED_REMOVALS_KEY, {}) if storage_status else {}
+    )
+    return int(versions.get(str(table_id), 0))

@@ -43,7 +43,7 @@ class Notification(NamedTuple):
             b"%d" % self.expires_s,
             self.body,
         )
-        return encode_pairs([(b"", each) for each in fields])
+        return encode_pairs([(b"", field) for field in fields])
 
     @classmethod
     def decode(cls, data: bytes) -> Notification:

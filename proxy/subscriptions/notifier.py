@@ -91,7 +91,7 @@ class Notifier:
         is_responsible: Callable[[Binding], bool],
         send: Callable[[Notification], bool],
         probe_call: Callable[[bytes], bool],
-        horizon: Callable[[int], BindingExpiryCutoffs],
+        cutoffs: Callable[[int], BindingExpiryCutoffs],
         shows_callers: bool = False,
         is_connected: Callable[[Target], bool] = lambda phone: True,
     ) -> None:
@@ -100,7 +100,7 @@ class Notifier:
         self._is_responsible = is_responsible
         self._send = send
         self._probe_call = probe_call
-        self._get_expiry_cutoffs = horizon
+        self._get_expiry_cutoffs = cutoffs
         self._shows_callers = shows_callers
         self._is_connected = is_connected
         # For users with presence watchers and a phone on a connection: the contacts, and whether
@@ -122,8 +122,8 @@ class Notifier:
         spread over `FULL_CHECK_INTERVAL_S`.
         """
         is_new = any(
-            each.modified >= wall - MAX_NOTIFY_DELIVERY_S
-            for each in self._subscriptions.list_subscriptions(aor)
+            subscription.modified >= wall - MAX_NOTIFY_DELIVERY_S
+            for subscription in self._subscriptions.list_subscriptions(aor)
         )
         spread = 0 if is_new or aor in self._watched_users else crc32(aor) % 1_000 / 1_000
         self.on_subscription_change(aor, now + spread * FULL_CHECK_INTERVAL_S)
@@ -213,15 +213,15 @@ class Notifier:
         for _ in range(USERS_PER_TICK):
             if not self._check_queue or self._check_queue[0][0] > now:
                 return
-            at, aor = heapq.heappop(self._check_queue)
-            if self._next_check_by_aor.get(aor) == at:
+            due_at, aor = heapq.heappop(self._check_queue)
+            if self._next_check_by_aor.get(aor) == due_at:
                 del self._next_check_by_aor[aor]
                 self._notify_watchers(aor, now, wall_ms)
 
-    def _schedule_check(self, aor: bytes, at: float) -> None:
-        if at < self._next_check_by_aor.get(aor, float("inf")):
-            self._next_check_by_aor[aor] = at
-            heapq.heappush(self._check_queue, (at, aor))
+    def _schedule_check(self, aor: bytes, due_at: float) -> None:
+        if due_at < self._next_check_by_aor.get(aor, float("inf")):
+            self._next_check_by_aor[aor] = due_at
+            heapq.heappush(self._check_queue, (due_at, aor))
 
     def _notify_watchers(self, aor: bytes, now: float, wall_ms: int) -> None:
         """Send a NOTIFY to each of a user's watchers whose state is out of date."""
@@ -241,14 +241,14 @@ class Notifier:
         settled = True
         for watcher, package in zip(watchers, packages, strict=True):
             notified, state_xml = before.get(watcher.instance), state_by_package[package]
-            wanted = NotifiedState(now, watcher.cseq, not watcher.is_live(wall), state_xml)
+            notified_state = NotifiedState(now, watcher.cseq, not watcher.is_live(wall), state_xml)
             if not watcher.is_unresponsive and (
-                notified is None or not notified.is_up_to_date(wanted)
+                notified is None or not notified.is_up_to_date(notified_state)
             ):
                 if notified is not None and now < notified.sent_at + MIN_NOTIFY_INTERVAL_S:
                     retry_at = notified.sent_at + MIN_NOTIFY_INTERVAL_S
                 elif self._send_notify(aor, watcher, state_xml, wall_ms):
-                    notified, retry_at = wanted, 0.0
+                    notified, retry_at = notified_state, 0.0
                 else:
                     retry_at = now + RETRY_DELAY_S
                 if retry_at:
@@ -256,7 +256,7 @@ class Notifier:
                     self._schedule_check(aor, retry_at)
             if notified is not None:
                 after[watcher.instance] = notified
-            if not wanted.is_terminated:
+            if not notified_state.is_terminated:
                 self._schedule_check(aor, now + watcher.expires - wall)
         if settled:
             self._subscriptions.remove_expired(aor, self._get_expiry_cutoffs(wall))
@@ -268,7 +268,9 @@ class Notifier:
         old, new = self._watched_users.pop(aor, None) or WatchedUser(), WatchedUser()
         new.phones = phones
         new.watchers = [
-            each.extensions.get(WATCHER_AOR_FIELD) for each in watchers if each.is_live(wall)
+            binding.extensions.get(WATCHER_AOR_FIELD)
+            for binding in watchers
+            if binding.is_live(wall)
         ]
         if phones != old.phones:
             for phone in old.phones - phones:
@@ -294,9 +296,9 @@ class Notifier:
         calls = self.calls.find_calls_of_user(aor, phones_by_id)
         first = calls[0] if calls else None
         phones = [
-            each for each in phones_by_id.values() if with_presence and self._is_connected(each)
+            phone for phone in phones_by_id.values() if with_presence and self._is_connected(phone)
         ]
-        if with_presence and any(b";flow=" in each.received for each in phones_by_id.values()):
+        if with_presence and any(b";flow=" in phone.received for phone in phones_by_id.values()):
             self._connected_phones_by_aor[aor] = [*phones_by_id.values()], bool(phones)
         return {
             DIALOG_PACKAGE: dialog_element(first, b"sip:" + aor, self._shows_callers),

@@ -114,16 +114,20 @@ class Subscriptions:
         """Return the subscription with this ID, even if it has just expired, or None."""
         return next(
             (
-                each
-                for each in self._watchers_containing(aor, subscription_id)
-                if each.instance == subscription_id
+                binding
+                for binding in self._watchers_containing(aor, subscription_id)
+                if binding.instance == subscription_id
             ),
             None,
         )
 
     def find_by_contact(self, aor: bytes, contact: bytes) -> list[Binding]:
         """Return the subscriptions to a user that have this Contact."""
-        return [each for each in self._watchers_containing(aor, contact) if each.contact == contact]
+        return [
+            binding
+            for binding in self._watchers_containing(aor, contact)
+            if binding.contact == contact
+        ]
 
     def _watchers_containing(self, aor: bytes, text: bytes) -> Iterator[Binding]:
         """Yield the subscriptions to a user that are stored in a record whose bytes contain `text`.
@@ -143,16 +147,16 @@ class Subscriptions:
         watcher.reg_id = 1  # identify it by its instance field, not by its contact
         watcher.origin, watcher.tag, watcher.modified = self.node, self.tag, now_ms // 1_000
         for _ in range(MAX_COMMIT_ATTEMPTS):
-            place = self._find_record(aor, watcher, now_ms // 1_000)
-            if place is None:
+            record_slot = self._find_record(aor, watcher, now_ms // 1_000)
+            if record_slot is None:
                 return False
-            key, payload, stamp = place
+            key, payload, commit_stamp = record_slot
             stored = decode_watchers(payload)
-            others = [old for old in stored if old.instance != watcher.instance]
+            bindings = [old for old in stored if old.instance != watcher.instance]
             watcher.version = self.clock.next_version(
                 now_ms, max([w.version for w in stored], default=0)
             )
-            if commit_bindings(self.table, key, stamp, [*others, watcher]):
+            if commit_bindings(self.table, key, commit_stamp, [*bindings, watcher]):
                 return True
         raise LockTimeout(f"the watchers of {aor!r} are changing too fast")
 
@@ -166,14 +170,14 @@ class Subscriptions:
         found, watching = None, 0
         size = RECORD_BYTES - len(encode([watcher]))
         for key in subscription_keys(aor):
-            payload, stamp = self.table.read_with_stamp(key)
+            payload, commit_stamp = self.table.read_with_stamp(key)
             if _has_subscription(payload, watcher.instance):
-                return key, payload, stamp
+                return key, payload, commit_stamp
             count = 0 if payload is None else max(binding_count(payload), 0)
             if payload is not None:
                 watching += count_live_bindings(payload, count, now)
             if found is None and count < WATCHERS_PER_RECORD and len(payload or b"") <= size:
-                found = key, payload, stamp
+                found = key, payload, commit_stamp
         return found if watching < MAX_WATCHERS else None
 
     def terminate_silently(self, aor: bytes, subscription_id: bytes, now_ms: int) -> None:

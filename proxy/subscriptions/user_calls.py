@@ -41,8 +41,10 @@ def phone_id(phone: Target) -> bytes:
 
     It consists of the normalized Contact URI and the host at which the phone is really reached.
     """
-    place = normalize_contact(phone.uri)
-    return place + b" " + extract_host(phone.received or _first_route_address(phone.path) or place)
+    contact = normalize_contact(phone.uri)
+    return (
+        contact + b" " + extract_host(phone.received or _first_route_address(phone.path) or contact)
+    )
 
 
 def possible_phone_ids(
@@ -58,9 +60,9 @@ def possible_phone_ids(
     if real_address:
         return {normalized + b" " + extract_host(real_address)}
     return {
-        normalized + b" " + extract_host(each)
-        for each in (_first_route_address(routes) or normalized, source_address)
-        if each
+        normalized + b" " + extract_host(item)
+        for item in (_first_route_address(routes) or normalized, source_address)
+        if item
     }
 
 
@@ -113,13 +115,13 @@ class UserCalls:
         """Update the index from a call's current record and return the affected parties."""
         is_known = payload is not None and is_record_well_formed(payload)
         now = frozenset(self._parties_of(payload)) if is_known and payload else NO_PARTIES
-        lives = is_known and payload is not None and payload[at.AT_STATE] != DialogState.DELETED
+        is_live = is_known and payload is not None and payload[at.AT_STATE] != DialogState.DELETED
         before = self._parties_by_call.pop(key, NO_PARTIES)
-        for party in before - now if lives else before:
+        for party in before - now if is_live else before:
             self._calls_by_party[party].discard(key)
             if not self._calls_by_party[party]:
                 del self._calls_by_party[party]
-        if lives:
+        if is_live:
             self._parties_by_call[key] = now
             for party in now - before:
                 self._calls_by_party[party].add(key)
@@ -145,7 +147,12 @@ class UserCalls:
             if payload is not None and is_record_well_formed(payload):
                 found += self._roles_in_call(decode(key, payload), aor, phones_by_id)
         return sorted(
-            found, key=lambda each: (not each.is_ringing, each.call.created_ms, each.call.key)
+            found,
+            key=lambda call_role: (
+                not call_role.is_ringing,
+                call_role.call.created_ms,
+                call_role.call.key,
+            ),
         )
 
     def _parties_of(self, payload: bytes) -> Iterator[bytes]:
@@ -156,9 +163,9 @@ class UserCalls:
             *(read_dialog_string(payload, field) for field in CALLER_FIELDS)
         )
         for leg in range(payload[at.AT_LEGS]):
-            place = at.HEADER_BYTES + leg * at.LEG_BYTES
+            leg_offset = at.HEADER_BYTES + leg * at.LEG_BYTES
             yield from possible_phone_ids(
-                *(read_leg_string(payload, place, field) for field in CALLEE_FIELDS)
+                *(read_leg_string(payload, leg_offset, field) for field in CALLEE_FIELDS)
             )
 
     def _aor_for_uri(self, uri: bytes) -> bytes:

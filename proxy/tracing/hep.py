@@ -52,11 +52,11 @@ def redact_secrets(data: bytes) -> bytes:
     lines = b"\n" + data.lower()
     if b"auth" not in lines:
         return data
-    kept, at = [], 0
-    for found in _AUTH_HEADER_PATTERN.finditer(lines):
-        kept += [data[at : found.end(1) - 1], b" left out\r"]
-        at = found.end() - 1
-    return b"".join((*kept, data[at:]))
+    pieces, offset = [], 0
+    for match in _AUTH_HEADER_PATTERN.finditer(lines):
+        pieces += [data[offset : match.end(1) - 1], b" left out\r"]
+        offset = match.end() - 1
+    return b"".join((*pieces, data[offset:]))
 
 
 def encode_hep(

@@ -56,12 +56,12 @@ class TracedMessageStore(EventFile):
 
     def messages_for_call(self, call_id: bytes, max_messages: int) -> list[TracedMessage]:
         """Return the last `max_messages` messages with this Call-ID, oldest first."""
-        found = [
-            each
-            for each in self._bucket_messages(call_id)
-            if each.call_id == call_id[:MAX_CALL_ID_BYTES]
+        traced_messages = [
+            message
+            for message in self._bucket_messages(call_id)
+            if message.call_id == call_id[:MAX_CALL_ID_BYTES]
         ]
-        return found[:max_messages][::-1]
+        return traced_messages[:max_messages][::-1]
 
     def initial_invites(self) -> list[tuple[TracedMessage, Message]]:
         """Return the first INVITE of each traced call, stored and parsed, newest first."""
@@ -84,6 +84,8 @@ class TracedMessageStore(EventFile):
             for _, body in islice(self.bucket_events(bucket), MAX_SEARCH_DEPTH)
         ]
 
-    def delete_older_than(self, before_us: int, most: int) -> None:
-        """Delete up to `most` messages that are older than `before_us`."""
-        self.drop_oldest(lambda body: TracedMessage.decode(body).timestamp_us < before_us, most)
+    def delete_older_than(self, before_us: int, max_messages: int) -> None:
+        """Delete up to `max_messages` messages that are older than `before_us`."""
+        self.drop_oldest(
+            lambda body: TracedMessage.decode(body).timestamp_us < before_us, max_messages
+        )

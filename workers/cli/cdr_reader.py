@@ -126,10 +126,10 @@ class CdrReader:
                     0,
                 )
                 self._is_at_end = chunk is None
-            found = _SEPARATORS.match(self._text, self._read_position)
-            if found is None or found.end() == self._read_position:
+            match = _SEPARATORS.match(self._text, self._read_position)
+            if match is None or match.end() == self._read_position:
                 return self._read_position < len(self._text)
-            self._read_position = found.end()
+            self._read_position = match.end()
 
     def _line_at(self, position: int) -> int:
         return self._line + self._text.count("\n", 0, position)
@@ -157,7 +157,10 @@ class CdrReader:
     def _decompress(self, file: io.BufferedReader) -> io.BufferedReader | None:
         """Return the uncompressed stream, or None if the file has a format that is not read."""
         head = file.peek(8)
-        opener = next((how for magic, how in DECOMPRESSORS.items() if head.startswith(magic)), None)
+        opener = next(
+            (decompress for magic, decompress in DECOMPRESSORS.items() if head.startswith(magic)),
+            None,
+        )
         stream: io.BufferedReader = file if opener is None else opener(file)
         head = stream.peek(TAR_MAGIC_OFFSET + 5)
         name = next(

@@ -23,7 +23,7 @@ from workers.settings.toml_file import runtime_dir
 if TYPE_CHECKING:
     from workers.settings.sections import Config
 
-Work = TypeVar("Work", bound=Callable[..., int | None])
+CommandFunction = TypeVar("CommandFunction", bound=Callable[..., int | None])
 EXIT_USAGE: Final = 2  # same exit status as argparse
 MAX_SINGLE_DROPS: Final = 20  # an import of more users clears the whole credential cache
 HELP_WIDTH: Final = 78  # help width; querying the terminal needs a module that is slow to import
@@ -53,19 +53,21 @@ class Subcommand(NamedTuple):
 COMMANDS: Final[list[Subcommand]] = []
 
 
-def command(name: str, *arguments: SubcommandArgument, words: str = "") -> Callable[[Work], Work]:
+def command(
+    name: str, *arguments: SubcommandArgument, free_args_usage: str = ""
+) -> Callable[[CommandFunction], CommandFunction]:
     """Register the decorated function as a subcommand; its docstring is the help text."""
 
-    def taken(work: Work) -> Work:
-        COMMANDS.append(Subcommand(name, work, arguments, words))
+    def taken(work: CommandFunction) -> CommandFunction:
+        COMMANDS.append(Subcommand(name, work, arguments, free_args_usage))
         return work
 
     return taken
 
 
-def declare_argument(*names: str, **how: Any) -> SubcommandArgument:
+def declare_argument(*names: str, **options: Any) -> SubcommandArgument:
     """Declare a subcommand argument, with the signature of `add_argument`."""
-    return SubcommandArgument(names, how)
+    return SubcommandArgument(names, options)
 
 
 CONFIG_ARGUMENT: Final = declare_argument(
@@ -92,9 +94,9 @@ class PrintVersionAction(Action):
 def run_command(argv: list[str]) -> int | None:
     """Parse the command line, run the subcommand and return its exit status."""
     # a parser for one command is faster to build
-    wanted = [each for each in COMMANDS if [each.name] == argv[:1]]
-    given, rest = _parser(wanted or COMMANDS).parse_known_args(argv)
-    values = vars(given)
+    subcommands = [command for command in COMMANDS if [command.name] == argv[:1]]
+    args, rest = _parser(subcommands or COMMANDS).parse_known_args(argv)
+    values = vars(args)
     parser: ArgumentParser = values.pop("parser")
     work: Callable[..., int | None] | None = values.pop("work", None)
     if work is None:
@@ -122,32 +124,36 @@ def _parser(commands: list[Subcommand]) -> ArgumentParser:
         help="print the version and exit",
     )
     groups = {"": top.add_subparsers(title="commands", metavar="COMMAND")}
-    for each in commands:
-        group, _, name = each.name.rpartition(" ")
+    for command in commands:
+        group, _, name = command.name.rpartition(" ")
         if group not in groups:
             about = COMMAND_GROUP_HELP[group]
             parser = _make_parser(groups[""].add_parser, about, name=group, help=about)
             groups[group] = parser.add_subparsers(title="commands", metavar="COMMAND")
-        about = each.handler.__doc__ or ""
+        about = command.handler.__doc__ or ""
         summary = about.partition("\n")[0].partition(". ")[0].removesuffix(".")
         parser = _make_parser(groups[group].add_parser, about, name=name, help=f"{summary}.")
-        parser.set_defaults(work=each.handler)
-        for names, how in each.arguments:
-            parser.add_argument(*names, **how)
-        if each.free_args_usage:
+        parser.set_defaults(work=command.handler)
+        for names, options in command.arguments:
+            parser.add_argument(*names, **options)
+        if command.free_args_usage:
             parser.usage = (
-                f"{parser.format_usage().partition(': ')[2].strip()} {each.free_args_usage}"
+                f"{parser.format_usage().partition(': ')[2].strip()} {command.free_args_usage}"
             )
             parser.set_defaults(words=[])
     return top
 
 
 def _make_parser(
-    parser_factory: Callable[..., ArgumentParser], description: str, **more: Any
+    parser_factory: Callable[..., ArgumentParser], description: str, **options: Any
 ) -> ArgumentParser:
     shape = partial(HelpFormatter, max_help_position=30, width=HELP_WIDTH)
     parser = parser_factory(
-        description=description, formatter_class=shape, add_help=False, allow_abbrev=False, **more
+        description=description,
+        formatter_class=shape,
+        add_help=False,
+        allow_abbrev=False,
+        **options,
     )
     parser.add_argument("--help", action="help", default=SUPPRESS, help="show this help and exit")
     parser.set_defaults(parser=parser)
@@ -182,9 +188,9 @@ def check(config: Path) -> None:
     file = settings.routing.script
     code = compile_script(file)
     script = run_script(code, file)
-    slips = lint_script(code, script, file, settings, warnings=True)
-    if mistakes := [*settings.streams.origin_errors, *slips]:
-        raise ConfigError(mistakes)
+    warnings = lint_script(code, script, file, settings, warnings=True)
+    if messages := [*settings.streams.origin_errors, *warnings]:
+        raise ConfigError(messages)
     print(f"{config}: no errors.")
     if settings.tls.certificate is not None:
         from workers.settings.certificates import TlsContexts
@@ -276,7 +282,7 @@ def convert(script: Path, folder: Path, names: list[str], compare: str | None) -
     return convert_script(script, folder, names, compare)
 
 
-@command("ctl", CONFIG_ARGUMENT, words="METHOD [VALUE ...]")
+@command("ctl", CONFIG_ARGUMENT, free_args_usage="METHOD [VALUE ...]")
 def ctl(config: Path, words: list[str]) -> int:
     """Send a management command to the running server.
 
@@ -442,7 +448,10 @@ def db_import(file: str, encoding: str | None, config: Path) -> None:
                 raise SipherdError(f"nothing was imported into {database}: {error}") from None
             written.update(user for user in outcomes if outcomes[user] != WriteOutcome.UNCHANGED)
             results = list(outcomes.values())
-            counts = (f"{results.count(each)} {each.value}" for each in WriteOutcome)
+            counts = (
+                f"{results.count(write_outcome)} {write_outcome.value}"
+                for write_outcome in WriteOutcome
+            )
             print(f"{database}: {', '.join(counts)}.")
     finally:  # even if a later database is unreachable
         drops = [{"user": name, "realm": domain} for name, domain in written]
@@ -528,9 +537,12 @@ def db_diff(file: Path | None, config: Path) -> None:
 
     if file is None and sys.stdin.isatty():
         raise SipherdError(setup.HOW_TO_COMPARE)
-    there = setup.parse_record_listing((read_text(file) if file else sys.stdin.read()).split("\n"))
+    remote_listing = setup.parse_record_listing(
+        (read_text(file) if file else sys.stdin.read()).split("\n")
+    )
     found = setup.diff_record_listings(
-        setup.parse_record_listing(_list_provisioned_rows(_load_config_file(config))), there
+        setup.parse_record_listing(_list_provisioned_rows(_load_config_file(config))),
+        remote_listing,
     )
     for sentence in found or ["no differences"]:
         print(f"{sentence}.")
@@ -561,15 +573,15 @@ def _first_sql_url(config: Config) -> str:
     return config.storage.sql_urls[0]
 
 
-def _run_on_each_database(config: Path, work: Callable[[str], list[str]]) -> int:
-    """Run `work` on each database, print its messages and return how many there were."""
-    said = 0
+def _run_on_each_database(config: Path, operation: Callable[[str], list[str]]) -> int:
+    """Run `operation` on each database, print its messages and return how many there were."""
+    message_count = 0
     for number, url in enumerate(_load_config_file(config).storage.urls):
-        sentences = work(url)
+        sentences = operation(url)
         for sentence in sentences or ["nothing to do"]:
             print(f"database {number}: {sentence}.")
-        said += len(sentences)
-    return said
+        message_count += len(sentences)
+    return message_count
 
 
 @command(
@@ -606,8 +618,8 @@ def table_check(file: Path | None, config: Path) -> None:
     report = check_file(str(file))
     for fault in report.errors:
         print(f"{file}: {fault}")
-    figures = ", ".join(f"{value} {name}" for name, value in report.labelled_counts().items())
+    summary = ", ".join(f"{value} {name}" for name, value in report.labelled_counts().items())
     verdict = "no errors" if report.ok else f"{len(report.errors)} errors"
-    print(f"{file}: {verdict}; {figures}{'; in use' if report.in_use else ''}.")
+    print(f"{file}: {verdict}; {summary}{'; in use' if report.in_use else ''}.")
     if not report.ok:
         raise SystemExit(1)

@@ -199,13 +199,13 @@ def _is_stdout_utf8() -> bool:
 _KEY_VALUE_PARAM = re.compile(r"([A-Za-z_][A-Za-z0-9_]*)=(.*)", re.DOTALL)
 
 
-def parse_params(words: list[str]) -> list[Any] | dict[str, Any]:
+def parse_params(arguments: list[str]) -> list[Any] | dict[str, Any]:
     """Parse command parameters: `key=value` words into a dict, positional values into a list."""
-    named = [_KEY_VALUE_PARAM.fullmatch(word) for word in words]
-    if not all(named):
-        return [_parse_param_value(word) for word in words]
+    matches = [_KEY_VALUE_PARAM.fullmatch(word) for word in arguments]
+    if not all(matches):
+        return [_parse_param_value(word) for word in arguments]
     params: dict[str, Any] = {}
-    for match in named:
+    for match in matches:
         assert match is not None
         key, value = match[1], _parse_param_value(match[2])
         if key in params:
@@ -237,18 +237,18 @@ def flatten_ul_dump(dump: dict[str, Any]) -> Rows:
     return [
         {
             "AOR": phone["AOR"],
-            "Contact": str(each.get("Received") or each["Contact"])
+            "Contact": str(item.get("Received") or item["Contact"])
             .rpartition("@")[2]
             .removeprefix("sip:")
             .partition(";")[0],
-            "Expires": each["Expires"],
-            "User-agent": each["User-agent"],
+            "Expires": item["Expires"],
+            "User-agent": item["User-agent"],
         }
-        if each
+        if item
         else {"AOR": phone["AOR"]}
         for domain in dump["Domains"]
         for phone in domain["AORs"]
-        for each in phone.get("Contacts", [{}])
+        for item in phone.get("Contacts", [{}])
     ]
 
 
@@ -256,7 +256,7 @@ def fit_rows_to_width(rows: Rows, width: int) -> Rows:
     """Truncate the widest columns of `rows` until a line fits into `width`."""
     names = list(rows[0]) if rows else []
     sizes = {
-        name: max(len(_format_table_cell(each[name])) for each in (*rows, {name: name}))
+        name: max(len(_format_table_cell(item[name])) for item in (*rows, {name: name}))
         for name in names
     }
     while (
@@ -265,7 +265,7 @@ def fit_rows_to_width(rows: Rows, width: int) -> Rows:
         > len(ELLIPSIS) * len(names)
     ):
         sizes[max(names, key=lambda name: sizes[name])] -= 1
-    return [{name: _truncate(each[name], sizes[name]) for name in names} for each in rows]
+    return [{name: _truncate(item[name], sizes[name]) for name in names} for item in rows]
 
 
 def _truncate(value: Any, size: int) -> Any:
@@ -287,18 +287,18 @@ def format_result_lines(value: Any, indent: str = "") -> Iterator[str]:
         yield from _lines_of_fields(value, indent)
     elif not isinstance(value, list):
         yield indent + _format_table_cell(value)
-    elif not all(isinstance(each, dict) for each in value):
-        for each in value:
-            yield from format_result_lines(each, indent)
-    elif all(_is_single_line(cell) for each in value for cell in each.values()):
-        names = list(dict.fromkeys(name for each in value for name in each))
-        rows = [[each.get(name) for name in names] for each in value]
+    elif not all(isinstance(item, dict) for item in value):
+        for item in value:
+            yield from format_result_lines(item, indent)
+    elif all(_is_single_line(cell) for item in value for cell in item.values()):
+        names = list(dict.fromkeys(name for item in value for name in item))
+        rows = [[item.get(name) for name in names] for item in value]
         yield from _format_table_lines([names, *rows], indent)
     else:
-        for number, each in enumerate(value):
+        for number, item in enumerate(value):
             if number:
                 yield ""
-            yield from _lines_of_fields(each, indent)
+            yield from _lines_of_fields(item, indent)
 
 
 def _lines_of_fields(fields: dict[str, Any], indent: str) -> Iterator[str]:
@@ -319,7 +319,7 @@ def _lines_of_fields(fields: dict[str, Any], indent: str) -> Iterator[str]:
 def _is_single_line(value: Any) -> bool:
     """Return True if a value can be printed on a single line."""
     if isinstance(value, list):
-        return not any(isinstance(each, dict | list) for each in value)
+        return not any(isinstance(item, dict | list) for item in value)
     return not isinstance(value, dict) or not value
 
 
@@ -327,10 +327,10 @@ def _format_table_lines(rows: list[list[Any]], indent: str) -> Iterator[str]:
     """Yield aligned table lines; below the header, numbers are right-aligned and text left."""
     columns = []
     for cells in zip(*rows, strict=True):
-        texts = [_format_table_cell(each) for each in cells]
+        texts = [_format_table_cell(item) for item in cells]
         width = max(map(len, texts))
-        is_number = all(type(each) in NUMERIC_TYPES for each in cells[1:])
-        columns.append([each.rjust(width) if is_number else each.ljust(width) for each in texts])
+        is_number = all(type(item) in NUMERIC_TYPES for item in cells[1:])
+        columns.append([item.rjust(width) if is_number else item.ljust(width) for item in texts])
     for line in zip(*columns, strict=True):
         yield (indent + COLUMN_GAP.join(line)).rstrip()
 

@@ -27,12 +27,12 @@ _DIALOG_STATES: Final[dict[int, str]] = {
 def make_readable(value: Any) -> Any:
     """Return a copy of a JSON result in which people can read the numbers."""
     if isinstance(value, list):
-        return [make_readable(each) for each in value]
+        return [make_readable(item) for item in value]
     if not isinstance(value, dict):
         return value
     return {
-        name: _readable_number(name, each, value) if type(each) is int else make_readable(each)
-        for name, each in value.items()
+        name: _readable_number(name, item, value) if type(item) is int else make_readable(item)
+        for name, item in value.items()
         if _REDUNDANT_TIME_FIELDS.get(name) not in value
     }
 

@@ -12,7 +12,7 @@ STORAGE_GRACE_S = 10.0  # the last changes have to be written
 
 CLUSTERER_GRACE_S = 4.0  # the last changes must be replicated to other nodes
 
-LONGEST_COMMAND_S = 30.0  # ds_reload waits for a read that began after it
+MAX_COMMAND_DURATION_S = 30.0  # ds_reload waits for a read that began after it
 
 
 def build_child_specs(config: Config) -> list[ChildSpec]:
@@ -54,7 +54,7 @@ def build_child_specs(config: Config) -> list[ChildSpec]:
             "control",
             "workers.control.process",
             shutdown_grace_s=grace_s,
-            upgrade_grace_s=LONGEST_COMMAND_S,
+            upgrade_grace_s=MAX_COMMAND_DURATION_S,
         ),
         ChildSpec(
             "udp worker",

@@ -78,7 +78,7 @@ def serve(config: Config, specs: list[ChildSpec]) -> int:
     upgrade_state.accept_upgrade_state(state, os.environ)
     resources.tables.slots.set_version(0, VERSION, FOLDER)
     resources.log.notice("took over", version=VERSION, children=len(family.slots))
-    if state.reload_asked:
+    if state.is_reload_pending:
         os.kill(os.getpid(), signal.SIGHUP)  # blocked until the supervisor polls for signals
     return _supervise(resources, family)
 
@@ -92,8 +92,8 @@ def _open_resources(config: Config, manager: SystemdNotifier) -> SupervisorResou
 
 
 def _describe_os_error(error: OSError) -> SipherdError:
-    what = f"{error.filename} cannot be used" if error.filename else "system error"
-    return SipherdError(f"{what}: {error.strerror}.")
+    description = f"{error.filename} cannot be used" if error.filename else "system error"
+    return SipherdError(f"{description}: {error.strerror}.")
 
 
 def _supervise(resources: SupervisorResources, children: ChildProcesses) -> int:
@@ -135,18 +135,18 @@ def _config_before_rollback() -> Config | None:
     """Return the configuration in use before a rolled-back upgrade, or None if there is none."""
     if HANDOVER_ENV_VAR not in os.environ:
         return None
-    own = upgrade_state.read_upgrade_state(os.environ).own
+    own = upgrade_state.read_upgrade_state(os.environ).restored_program
     return None if own is None else decode_saved_config_revision(own).config
 
 
 def roll_back_upgrade(reason: str, environment: Mapping[str, str] = {}) -> NoReturn:
     """Roll back a failed upgrade by executing the previous program version."""
     state = upgrade_state.read_upgrade_state(os.environ)
-    if state.before is None:
+    if state.rollback_target is None:
         raise SipherdError(f"no previous version to roll back to: {reason}")
     os.close(int(os.environ[HANDOVER_ENV_VAR]))
     back = upgrade_state.build_rollback_state(state, state, f"version {VERSION}: {reason}")
-    upgrade_state.exec_with_state(state.before.command, back, environment)
+    upgrade_state.exec_with_state(state.rollback_target.command, back, environment)
 
 
 def require_compiled_modules(config: Config) -> None:

@@ -134,14 +134,14 @@ def _connect(folder: Path, deadline: float) -> socket.socket:
 
 
 def _connect_once(folder: Path) -> socket.socket:
-    directory = os.open(folder, os.O_PATH | os.O_DIRECTORY)
+    directory_fd = os.open(folder, os.O_PATH | os.O_DIRECTORY)
     server = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         server.settimeout(LIVENESS_CHECK_S)
-        server.connect(f"/proc/self/fd/{directory}/{CONTROL_SOCKET}")
+        server.connect(f"/proc/self/fd/{directory_fd}/{CONTROL_SOCKET}")
     except OSError:
         server.close()
         raise
     finally:
-        os.close(directory)
+        os.close(directory_fd)
     return server

@@ -136,9 +136,9 @@ class LimitedConnectionServer:
 
     def close_in_child(self) -> None:
         """Close the inherited sockets in a forked child. The parent keeps serving them."""
-        others = [self._listener] if self._listener is not None else []
-        for each in (*others, *(stream.connection for stream in self._open)):
-            each.close()
+        socks = [self._listener] if self._listener is not None else []
+        for sock in (*socks, *(stream.connection for stream in self._open)):
+            sock.close()
 
     def mark_recently_used(self, stream: BufferedSocketStream) -> None:
         """Mark a connection as the most recently used, so that it is evicted last."""

@@ -75,13 +75,13 @@ EVENT_TEXTS: Final = {
 class HistoryEventFormatter:
     """A plain-text formatter for the values in an event description. Subclasses add markup."""
 
-    def format_text(self, words: bytes) -> str:
+    def format_text(self, text: bytes) -> str:
         """Format text from a SIP message, such as a reason phrase or User-Agent."""
-        return decode_for_json(words)
+        return decode_for_json(text)
 
-    def format_name(self, who: bytes) -> str:
+    def format_name(self, name: bytes) -> str:
         """Format a name that an operator can search for: an AoR, a gateway name or a Call-ID."""
-        return self.format_text(who)
+        return self.format_text(name)
 
     def format_address(self, source: bytes) -> str:
         """Format the IP address and port that an event came from.
@@ -104,52 +104,52 @@ def format_event_sentence(
     """
     source = formatter.format_address(event.source) if event.source else "here"
     if event.kind == EventKind.CALL:
-        told = _describe_call(event, search_term, formatter)
+        sentence = _describe_call(event, search_term, formatter)
     elif event.kind == EventKind.REFUSED:
-        told = f"registration {format_rejection_sentence(event, formatter)}, from {source}"
+        sentence = f"registration {format_rejection_sentence(event, formatter)}, from {source}"
     elif event.kind in EVENT_TEXTS:
         agent = f" ({formatter.format_text(event.phrase)})" if event.phrase else ""
-        told = EVENT_TEXTS[EventKind(event.kind)].format(
+        sentence = EVENT_TEXTS[EventKind(event.kind)].format(
             source=source, agent=agent, lasting=format_duration(event.seconds), node=event.node
         )
     else:  # an event type from a newer version
-        told = f"event {event.kind}"
+        sentence = f"event {event.kind}"
     if event.times > 1:
-        told += f", {event.times} times since {format_clock_time(event.at_ms // 1_000)}"
+        sentence += f", {event.times} times since {format_clock_time(event.at_ms // 1_000)}"
     if event.kind != EventKind.CALL and normalize_search_name(search_term) != normalize_search_name(
         event.who
     ):
-        return f"{formatter.format_name(event.who)}: {told}"
-    return told
+        return f"{formatter.format_name(event.who)}: {sentence}"
+    return sentence
 
 
 def _describe_call(
     event: HistoryEvent, search_term: bytes, formatter: HistoryEventFormatter
 ) -> str:
-    who, other = formatter.format_name(event.who), formatter.format_name(event.other)
+    subject, other = formatter.format_name(event.who), formatter.format_name(event.other)
     is_by = b"@" in event.transferred_by and normalize_search_name(
         search_term
     ) == normalize_search_name(event.transferred_by)
     if is_by:
-        told = f"transferred {who} to {other}"
+        action = f"transferred {subject} to {other}"
     elif search_term and normalize_search_name(search_term) == normalize_search_name(event.other):
-        told = f"{who} called"
+        action = f"{subject} called"
     elif search_term and normalize_search_name(search_term) == normalize_search_name(event.who):
-        told = f"called {other}"
+        action = f"called {other}"
     else:
-        told = f"{who} called {other}"
+        action = f"{subject} called {other}"
     if event.transferred_by.startswith(B2B_COMMAND_PREFIX):
-        told += f", by the command {formatter.format_text(event.transferred_by)}"
+        action += f", by the command {formatter.format_text(event.transferred_by)}"
     elif event.transferred_by and not is_by:
-        told += f", transferred by {formatter.format_name(event.transferred_by)}"
+        action += f", transferred by {formatter.format_name(event.transferred_by)}"
     if event.code != 200:
-        return f"{told}: {format_rejection_sentence(event, formatter)}"
+        return f"{action}: {format_rejection_sentence(event, formatter)}"
     by = (
         f", via {formatter.format_name(event.gateways.rpartition(b' ')[2])}"
         if event.gateways
         else ""
     )
-    return f"{told}, talked for {format_duration(event.seconds)}{by}"
+    return f"{action}, talked for {format_duration(event.seconds)}{by}"
 
 
 def format_rejection_sentence(
@@ -169,11 +169,11 @@ def format_rejection_sentence(
         )
     if event.refuser in REJECTION_TEXTS:
         return REJECTION_TEXTS[event.refuser].format(said=said)
-    for kind, told in NAMED_REJECTION_TEXTS.items():
+    for kind, template in NAMED_REJECTION_TEXTS.items():
         if event.refuser.startswith(kind):
             name = event.refuser[len(kind) :]
             shown = formatter.format_name(name) if kind == GATEWAY else formatter.format_text(name)
-            return told.format(name=shown, said=said)
+            return template.format(name=shown, said=said)
     return f"rejected ({formatter.format_text(event.refuser)}): {said}"
 
 

@@ -29,8 +29,8 @@ class ForkRunner:
         self.inherited_servers: list[LimitedConnectionServer] = []
         self._fork_semaphore = asyncio.Semaphore(MAX_FORKS)
 
-    async def run_in_fork(self, work: Callable[[], bytes]) -> ResponseBody:
-        """Run `work` in a fork and return its output.
+    async def run_in_fork(self, function: Callable[[], bytes]) -> ResponseBody:
+        """Run `function` in a fork and return its output.
 
         Raise OSError if the fork dies and TimeoutError if it takes too long.
         """
@@ -39,7 +39,7 @@ class ForkRunner:
             try:
                 pid = os.fork()
                 if pid == 0:
-                    self._run_child(work, answer)
+                    self._run_child(function, answer)
                 if await _wait_for_exit(pid):
                     raise ChildProcessError("the process that ran the command crashed")
                 size = os.fstat(answer).st_size
@@ -47,16 +47,16 @@ class ForkRunner:
             finally:
                 os.close(answer)
 
-    def _run_child(self, work: Callable[[], bytes], output_fd: int) -> NoReturn:
-        """Run `work` in the forked child, write its output to the memfd and exit."""
+    def _run_child(self, function: Callable[[], bytes], output_fd: int) -> NoReturn:
+        """Run `function` in the forked child, write its output to the memfd and exit."""
         status = 1
         try:
             os.nice(NICENESS)
             self._child.disable_heartbeat()
-            for each in self.inherited_servers:
-                each.close_in_child()
+            for inherited_server in self.inherited_servers:
+                inherited_server.close_in_child()
             with os.fdopen(output_fd, "wb") as file:
-                file.write(work())
+                file.write(function())
             status = 0
         except Exception as error:  # noqa: BLE001 - its parent learns that there is no answer
             trace = "".join(format_tb(error.__traceback__))[-2_500:]

@@ -72,7 +72,9 @@ class HealthCheckResult(NamedTuple):
     @property
     def is_ready(self) -> bool:
         """True if a load balancer should use this node: it is serving and has its tables."""
-        return self.is_serving and all(each.name != "tables" for each in self.impairments)
+        return self.is_serving and all(
+            impairment.name != "tables" for impairment in self.impairments
+        )
 
 
 class HealthSources(NamedTuple):
@@ -97,21 +99,23 @@ def get_health_sources(tables: SharedTables) -> HealthSources:
 
 def evaluate_health(sources: HealthSources, now_ms: int, wall_ms: int) -> HealthCheckResult:
     """Evaluate a server's health from its shared memory. `now_ms` is monotonic time."""
-    if why := _not_serving_reason(sources, now_ms):
-        return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {why}")
+    if reasons := _not_serving_reason(sources, now_ms):
+        return HealthCheckResult(HealthStatus.NOT_SERVING, f"not serving: {reasons}")
     storage = _read_json_page(sources.storage_status) if _has_process(sources, "storage") else {}
     cluster = None if sources.cluster_status is None else _read_json_page(sources.cluster_status)
     impairments = list_impairments(storage, sources.conditions)
-    why = "; ".join(each.reason for each in impairments)
+    reasons = "; ".join(impairment.reason for impairment in impairments)
     if cluster and cluster.get(HANDOVER_KEY) and not _is_stale(cluster, wall_ms):
-        why = why or _not_synced_reason(storage, cluster, wall_ms)
-        if why:  # otherwise the fault has just ended
-            reason = f"impaired, handing over to node {cluster[HANDOVER_KEY]}: {why}"
+        reasons = reasons or _not_synced_reason(storage, cluster, wall_ms)
+        if reasons:  # otherwise the fault has just ended
+            reason = f"impaired, handing over to node {cluster[HANDOVER_KEY]}: {reasons}"
             return HealthCheckResult(HealthStatus.HANDING_OVER, reason, impairments)
-    if why:
-        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"impaired: {why}", impairments)
-    if why := _not_synced_reason(storage, cluster, wall_ms):
-        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {why}")
+    if reasons:
+        return HealthCheckResult(HealthStatus.NOT_SYNCED, f"impaired: {reasons}", impairments)
+    if reasons := _not_synced_reason(storage, cluster, wall_ms):
+        return HealthCheckResult(
+            HealthStatus.NOT_SYNCED, f"serving, but not synchronised: {reasons}"
+        )
     return HealthCheckResult(HealthStatus.SERVING, "serving")
 
 
@@ -135,8 +139,10 @@ def check_health(folder: Path) -> HealthCheckResult:
             time.sleep(CHECK_RETRY_S)
         return found
     except PermissionError:
-        why = f"{folder} belongs to another user: run this command as root or as the server's user"
-        return HealthCheckResult(HealthStatus.UNKNOWN, why)
+        reason = (
+            f"{folder} belongs to another user: run this command as root or as the server's user"
+        )
+        return HealthCheckResult(HealthStatus.UNKNOWN, reason)
 
 
 def watch_health(folder: Path) -> Iterator[HealthCheckResult]:
@@ -222,9 +228,9 @@ def _not_serving_reason(sources: HealthSources, now_ms: int) -> str:
         return STARTING_REASON
     if frozen_ms := _frozen_ms(sources, now_ms):
         return f"no heartbeat from any process for {frozen_ms / 1_000:.1f} s"
-    place, longest = max(silences.items(), key=lambda each: each[1])
+    worker_slot, longest = max(silences.items(), key=lambda item: item[1])
     if longest >= WORKER_HUNG_MS:
-        role = sources.process_table.read_row(FIRST_WORKER_ROW + place).role
+        role = sources.process_table.read_row(FIRST_WORKER_ROW + worker_slot).role
         return f"no heartbeat from {role} for {longest / 1_000:.1f} s"
     supervisor = sources.process_table.read_row(0)
     if _has_heartbeat(supervisor) and now_ms - supervisor.last_heartbeat_at >= SUPERVISOR_HUNG_MS:
@@ -240,10 +246,10 @@ def database_not_loaded_reason(sources: HealthSources) -> str:
     if not _has_process(sources, "storage"):
         return ""
     storage = _read_json_page(sources.storage_status)
-    away = storage and all(each["state"] == "down" for each in storage["databases"])
+    is_database_down = storage and all(item["state"] == "down" for item in storage["databases"])
     return (
         ""
-        if away or storage.get("loaded")
+        if is_database_down or storage.get("loaded")
         else "the data has not been loaded from the database yet"
     )
 
@@ -262,13 +268,13 @@ def _frozen_ms(sources: HealthSources, now_ms: int) -> int:
 
 def _heartbeat_ages_ms(sources: HealthSources, now_ms: int) -> dict[int, int]:
     """Return the heartbeat age in milliseconds of each serving worker, by worker slot."""
-    places, found = sources.worker_table, {}
-    for place in range(MAX_WORKER_SLOTS):
-        if places.get_command(place) is not WorkerCommand.SERVE:
+    worker_table, found = sources.worker_table, {}
+    for index in range(MAX_WORKER_SLOTS):
+        if worker_table.get_command(index) is not WorkerCommand.SERVE:
             continue
-        row = sources.process_table.read_row(FIRST_WORKER_ROW + place)
-        if places.phase(place) is WorkerPhase.SERVING and _has_heartbeat(row):
-            found[place] = max(0, now_ms - row.last_heartbeat_at)
+        row = sources.process_table.read_row(FIRST_WORKER_ROW + index)
+        if worker_table.phase(index) is WorkerPhase.SERVING and _has_heartbeat(row):
+            found[index] = max(0, now_ms - row.last_heartbeat_at)
     return found
 
 
@@ -304,8 +310,8 @@ def _not_synced_reason(
     if _is_stale(cluster_status, wall_ms):
         return f"no cluster status update for {(wall_ms - cluster_status['at']) / 1_000:.0f} s"
     reasons = (
-        _cluster_unsynced_reason(each["status"], each.get("tags", ()))
-        for each in cluster_status["clusters"]
+        _cluster_unsynced_reason(item["status"], item.get("tags", ()))
+        for item in cluster_status["clusters"]
     )
     return next(filter(None, reasons), "")
 
@@ -316,9 +322,9 @@ def _cluster_unsynced_reason(cluster: dict[str, Any], tags: Iterable[dict[str, A
     if not cluster["synced"]:
         return str(cluster["why"]).removeprefix("not synced: ")
     for peer in cluster["peers"]:
-        heard = peer["heard_ms_ago"]
-        if not peer["next_hop"] and (heard is None or heard < PEER_LEFT_AGE_MS):
-            since = "" if heard is None else f" for {heard / 1_000:.0f} s"
+        last_heard_ms = peer["heard_ms_ago"]
+        if not peer["next_hop"] and (last_heard_ms is None or last_heard_ms < PEER_LEFT_AGE_MS):
+            since = "" if last_heard_ms is None else f" for {last_heard_ms / 1_000:.0f} s"
             ours = ", ".join(tag["Tag"] for tag in tags if tag["State"] == "active")
             twice = f", and {ours} may be active on both nodes (split brain)" if ours else ""
             return f"node {peer['node_id']} is unreachable{since}{twice}"

@@ -81,8 +81,8 @@ class HttpCommandEndpoint(HttpEndpoint):
         settings = child.config.control
         self._expected_authorization = b""
         if settings.password:
-            login = f"{settings.username}:{settings.password}".encode()
-            self._expected_authorization = b"Basic " + base64.b64encode(login)
+            credentials = f"{settings.username}:{settings.password}".encode()
+            self._expected_authorization = b"Basic " + base64.b64encode(credentials)
 
     def check_request(self, request: h11.Request) -> None:
         """Reject requests with a wrong path, method or credentials, and cross-site requests."""
@@ -95,13 +95,13 @@ class HttpCommandEndpoint(HttpEndpoint):
             raise HttpRejection(HTTPStatus.METHOD_NOT_ALLOWED, Allow="POST")
         elif b"origin" in headers:
             raise HttpRejection(HTTPStatus.FORBIDDEN)
-        given = headers.get(b"authorization", b"")
-        if self._expected_authorization and not given:
+        authorization = headers.get(b"authorization", b"")
+        if self._expected_authorization and not authorization:
             raise HttpRejection(HTTPStatus.UNAUTHORIZED, WWW_Authenticate=BASIC_CHALLENGE)
         if self._expected_authorization and not hmac.compare_digest(
-            given, self._expected_authorization
+            authorization, self._expected_authorization
         ):
-            raise HttpWrongPassword(_basic_auth_username(given))
+            raise HttpWrongPassword(_basic_auth_username(authorization))
 
     def _check_browser(self, method: bytes, headers: dict[bytes, bytes]) -> None:
         host = headers.get(b"host", b"")
@@ -123,13 +123,13 @@ class HttpCommandEndpoint(HttpEndpoint):
         """Return the status page or a command's result. A JSON-RPC notification gets 202."""
         if path == STATUS_PAGE_PATH:
             try:
-                said = parse_qsl(
+                pairs = parse_qsl(
                     body.decode("utf-8", "replace"), True, max_num_fields=MAX_FORM_FIELDS
                 )
             except ValueError:
                 raise HttpRejection(HTTPStatus.BAD_REQUEST, "Too many form fields.") from None
             try:
-                return await self._serve_status_page(dict(said), method not in READ_METHODS)
+                return await self._serve_status_page(dict(pairs), method not in READ_METHODS)
             except (OSError, TimeoutError) as error:
                 reason = f"The status page is unavailable: {str(error) or 'timed out'}."
                 raise HttpRejection(HTTPStatus.INTERNAL_SERVER_ERROR, reason) from None
@@ -142,10 +142,12 @@ class HttpCommandEndpoint(HttpEndpoint):
     async def _serve_status_page(self, fields: dict[str, str], is_post: bool) -> HttpResponse:
         commands, ask = self._commands, self._forks.run_in_fork
         if is_post:
-            way = bytes(await ask(partial(run_button_action, commands, fields)))
-            if not way.startswith(STATUS_PAGE_PATH):
-                raise HttpRejection(HTTPStatus.CONFLICT, way.decode())
-            return HttpResponse(HTTPStatus.SEE_OTHER, b"", headers=(("Location", way.decode()),))
+            outcome = bytes(await ask(partial(run_button_action, commands, fields)))
+            if not outcome.startswith(STATUS_PAGE_PATH):
+                raise HttpRejection(HTTPStatus.CONFLICT, outcome.decode())
+            return HttpResponse(
+                HTTPStatus.SEE_OTHER, b"", headers=(("Location", outcome.decode()),)
+            )
         health = current_health(get_health_sources(self._child.tables))
 
         def rendered() -> bytes:

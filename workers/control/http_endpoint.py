@@ -55,7 +55,7 @@ async def _keep_listening(
     the same process also serves `sipherd ctl`.
     """
     served, not_served = log_messages
-    told, listener = "", None
+    last_error, listener = "", None
     while True:
         try:
             if listener is None:
@@ -64,8 +64,8 @@ async def _keep_listening(
             connections.listen(listener)
         except (OSError, MemoryError) as error:
             reason = getattr(error, "strerror", None) or repr(error)
-            if told != (told := reason):
-                log.error(not_served, address=str(address), reason=told)
+            if last_error != (last_error := reason):
+                log.error(not_served, address=str(address), reason=last_error)
         await asyncio.sleep(BIND_RETRY_S if listener is None else ACCEPT_RETRY_S)
 
 
@@ -91,8 +91,8 @@ class HttpRejection(Exception):
 
     def __init__(self, status: HTTPStatus, reason: str = "", **headers: str) -> None:
         super().__init__(reason or status.phrase)
-        named = tuple((name.replace("_", "-"), value) for name, value in headers.items())
-        self.response = HttpResponse(status, f"{self}\n".encode(), headers=named)
+        header_pairs = tuple((name.replace("_", "-"), value) for name, value in headers.items())
+        self.response = HttpResponse(status, f"{self}\n".encode(), headers=header_pairs)
 
 
 class HttpWrongPassword(HttpRejection):
@@ -116,7 +116,7 @@ def check_host_header(host: bytes, local_names: Iterable[str]) -> None:
     """
     # an IPv6 literal is cut at its first colon
     name = host.decode("ascii", "replace").lower().partition(":")[0]
-    if "." in name and not any(f".{name}".endswith(f".{each}") for each in local_names):
+    if "." in name and not any(f".{name}".endswith(f".{local_name}") for local_name in local_names):
         try:
             ipaddress.ip_address(name)
         except ValueError:

@@ -73,8 +73,8 @@ def escape_html(value: object) -> str:
 def render_search_link(query: str, label: str = "") -> str:
     """Return a link to the search results for a phone, gateway, address or call."""
     title = f' title="{escape_html(query)}"' if label else ""
-    way = html.escape(urlencode({"q": query}))
-    return f'<a{title} href="/?{way}">{escape_html(label or query)}</a>'
+    encoded_query = html.escape(urlencode({"q": query}))
+    return f'<a{title} href="/?{encoded_query}">{escape_html(label or query)}</a>'
 
 
 class HtmlEventFormatter(HistoryEventFormatter):
@@ -83,13 +83,13 @@ class HtmlEventFormatter(HistoryEventFormatter):
     Each name and address becomes a link to a search for it.
     """
 
-    def format_text(self, words: bytes) -> str:
+    def format_text(self, text: bytes) -> str:
         """Return plain text, escaped for HTML."""
-        return escape_html(decode_for_json(words))
+        return escape_html(decode_for_json(text))
 
-    def format_name(self, who: bytes) -> str:
+    def format_name(self, name: bytes) -> str:
         """Return a link for a phone, gateway or call, or "?" if the name is empty."""
-        return render_search_link(decode_for_json(who)) if who else "?"
+        return render_search_link(decode_for_json(name)) if name else "?"
 
     def format_address(self, source: bytes) -> str:
         """Return an IP address and port as a link to a status page search for that address.
@@ -102,9 +102,9 @@ class HtmlEventFormatter(HistoryEventFormatter):
 HTML_FORMATTER: Final = HtmlEventFormatter()
 
 
-def render_colored_state(state: str, is_good: object) -> str:
+def render_colored_state(state: str, is_healthy: object) -> str:
     """Render a state as green text if it is good and red text otherwise."""
-    return f"<span class={'good' if is_good else 'bad'}>{escape_html(state)}</span>"
+    return f"<span class={'good' if is_healthy else 'bad'}>{escape_html(state)}</span>"
 
 
 def render_table(
@@ -124,7 +124,8 @@ def render_table(
 def render_events(title: str, rows: Iterable[tuple[str, str, bool]]) -> str:
     """Render a table of events given as (time, description, is_failure), or "" if empty."""
     body = "".join(
-        f"<tr{' class=bad' * is_bad}><td>{time}<td>{what}" for time, what, is_bad in rows
+        f"<tr{' class=bad' * is_bad}><td>{time}<td>{description}"
+        for time, description, is_bad in rows
     )
     if not body:
         return ""
@@ -142,18 +143,18 @@ def render_button_form(label: str, method: str = "post", **fields: str) -> str:
 
 def render_charts(samples: Sequence[Sample], now: int) -> str:
     """Render the last 24 hours as small charts, with captions that give the key numbers."""
-    fresh = [each for each in samples if now - DAY_S <= each[0] <= now]
+    fresh = [item for item in samples if now - DAY_S <= item[0] <= now]
     if not fresh:
         return ""
     drawn = []
     for name, at, kind in CHART_SERIES:
-        values = [each[at] for each in fresh]
-        most, last = max(values), values[-1]
-        number, told = (sum(values), "in 24 hours") if kind else (last, f"now, peak {most:,}")
-        told = f"<figcaption>{name} <b>{number:,}</b> {told}</figcaption>"
-        path = render_svg_path([(each[0] - now + DAY_S, each[at]) for each in fresh], most)
+        values = [item[at] for item in fresh]
+        maximum, last = max(values), values[-1]
+        number, caption = (sum(values), "in 24 hours") if kind else (last, f"now, peak {maximum:,}")
+        caption = f"<figcaption>{name} <b>{number:,}</b> {caption}</figcaption>"
+        path = render_svg_path([(item[0] - now + DAY_S, item[at]) for item in fresh], maximum)
         drawn.append(
-            f"<figure>{told}<svg{kind} viewBox='0 0 {WIDTH} {HEIGHT}' preserveAspectRatio=none "
+            f"<figure>{caption}<svg{kind} viewBox='0 0 {WIDTH} {HEIGHT}' preserveAspectRatio=none "
             f"aria-hidden=true><path d='{path}' fill=none stroke=currentColor stroke-width=1.5 "
             "vector-effect=non-scaling-stroke /></svg></figure>"
         )
@@ -178,19 +179,23 @@ def render_ladder_diagram(messages: Sequence[TracedMessage]) -> str:
     if not messages:
         return ""
     sides = list(
-        dict.fromkeys(side for each in messages for side in (each.source, each.destination))
+        dict.fromkeys(
+            side for message in messages for side in (message.source, message.destination)
+        )
     )
     head = "".join(
         f"<th scope=col colspan=2>{escape_html(decode_for_json(side))}" for side in sides
     )
-    rows = "".join(_render_ladder_row(each, sides, messages[0].timestamp_us) for each in messages)
+    rows = "".join(
+        _render_ladder_row(message, sides, messages[0].timestamp_us) for message in messages
+    )
     return (
         "<h2>Messages</h2><div class=wide><table class=ladder>"
         f"<thead><tr><th>{head}</thead><tbody>{rows}</table></div>"
     )
 
 
-def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], first_us: int) -> str:
+def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], start_us: int) -> str:
     """Render one message of a ladder diagram as an arrow between two columns."""
     source, to = column_addresses.index(message.source), column_addresses.index(message.destination)
     left, right = min(source, to), max(source, to)
@@ -199,22 +204,22 @@ def _render_ladder_row(message: TracedMessage, column_addresses: list[bytes], fi
     label = line[8:] if is_response else line.partition(b" ")[0]
     arrow = f"{decode_for_json(label)} →" if source <= to else f"← {decode_for_json(label)}"
     kind = " bad" if is_response and line[8:9] in FAILURE_CLASSES else ""
-    raw = "\n".join(escape_html(each) for each in decode_for_json(message.data).splitlines())
+    raw = "\n".join(escape_html(item) for item in decode_for_json(message.data).splitlines())
     before = f"<td colspan={2 * left + 1}>"
     after = f"<td colspan={2 * (len(column_addresses) - right) - 1}>"
     return (
-        f"<tr><td>{format_message_time(message.timestamp_us, first_us)}{before}"
+        f"<tr><td>{format_message_time(message.timestamp_us, start_us)}{before}"
         f"<td class='way{kind}' colspan={max(1, 2 * (right - left))}>"
         f"<details><summary>{escape_html(arrow)}</summary><pre>{raw}</pre></details>{after}"
     )
 
 
-def format_message_time(at_us: int, first_us: int) -> str:
+def format_message_time(at_us: int, start_us: int) -> str:
     """Format the time of a SIP message for a ladder diagram.
 
     The call's first message shows the time of day. Later messages show the seconds since the first,
     such as "+0.120 s".
     """
-    if at_us == first_us:
+    if at_us == start_us:
         return time.strftime("%H:%M:%S", time.localtime(at_us // 1_000_000))
-    return f"+{(at_us - first_us) / 1e6:.3f} s"
+    return f"+{(at_us - start_us) / 1e6:.3f} s"

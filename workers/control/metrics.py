@@ -242,27 +242,27 @@ MICROSECONDS_PER_SECOND: Final = 1_000_000
 
 def _message_counters(process_table: ProcessTable) -> Iterator[Metric]:
     """Yield counters of received and sent messages, by method and by status code."""
-    for way, by_method, by_code in (
+    for direction, by_method, by_code in (
         ("received", measures.RECEIVED_BY_METHOD_COLUMN, measures.RECEIVED_BY_STATUS_COLUMN),
         ("sent", measures.SENT_BY_METHOD_COLUMN, measures.SENT_BY_STATUS_COLUMN),
     ):
         requests = CounterMetricFamily(
-            f"sipherd_requests_{way}",
-            f"Requests {way}, by method, including retransmissions.",
+            f"sipherd_requests_{direction}",
+            f"Requests {direction}, by method, including retransmissions.",
             labels=["method"],
         )
-        for place, method in enumerate(measures.METHODS):
-            requests.add_metric([method], process_table.counter_total(by_method + place))
+        for index, method in enumerate(measures.METHODS):
+            requests.add_metric([method], process_table.counter_total(by_method + index))
         yield requests
         responses = CounterMetricFamily(
-            f"sipherd_responses_{way}",
-            f"Responses {way}, by status code, including retransmissions.",
+            f"sipherd_responses_{direction}",
+            f"Responses {direction}, by status code, including retransmissions.",
             labels=["code"],
         )
-        for place in range(measures.STATUS_CODE_COUNT):
-            count = process_table.counter_total(by_code + place)
+        for index in range(measures.STATUS_CODE_COUNT):
+            count = process_table.counter_total(by_code + index)
             if count:
-                responses.add_metric([str(measures.FIRST_STATUS_CODE + place)], count)
+                responses.add_metric([str(measures.FIRST_STATUS_CODE + index)], count)
         yield responses
 
 
@@ -279,11 +279,12 @@ def _latency_histograms(process_table: ProcessTable) -> Iterator[Metric]:
         "Time from the kernel receiving a message to the worker sending the resulting messages.",
         labels=["kind"],
     )
-    for place, kind in enumerate(measures.MESSAGE_CLASSES):
+    for class_index, kind in enumerate(measures.MESSAGE_CLASSES):
         taken.add_metric(
             [kind],
             *_histogram(
-                process_table, measures.PROCESSING_TIME_COLUMN + place * measures.HISTOGRAM_COLUMNS
+                process_table,
+                measures.PROCESSING_TIME_COLUMN + class_index * measures.HISTOGRAM_COLUMNS,
             ),
         )
     yield taken
@@ -296,7 +297,7 @@ def _histogram(
     buckets: list[tuple[str, float]] = []
     total = 0
     for step, end in enumerate(
-        (*(us / MICROSECONDS_PER_SECOND for us in measures.BUCKET_BOUNDS_US), "+Inf")
+        (*(bound_us / MICROSECONDS_PER_SECOND for bound_us in measures.BUCKET_BOUNDS_US), "+Inf")
     ):
         total += process_table.counter_total(first_counter + step)
         buckets.append((str(end), total))
@@ -391,7 +392,7 @@ class NodePrometheusCollector(Collector):
         """Yield the result of `sipherd health` as gauges."""
         health = current_health(get_health_sources(self._child.tables))
         yield _gauge("serving", "1 if this node is ready for SIP traffic.", [({}, health.is_ready)])
-        causes = {each.name for each in health.impairments}
+        causes = {impairment.name for impairment in health.impairments}
         yield _gauge(
             "impaired",
             "1 if this cause keeps the node from authenticating, routing or billing properly.",
@@ -423,19 +424,23 @@ class NodePrometheusCollector(Collector):
             [(label, row.started_at) for label, row in rows],
         )
         memory = [(label, read_private_memory_stats(row.pid)) for label, row in rows]
-        for name, what, size in (
+        for name, description, size in (
             ("memory_bytes", "Private memory of the process.", "real_used_size"),
             ("memory_capacity_bytes", "Private memory limit of the process.", "total_size"),
         ):
             samples = [(label, sizes[size]) for label, sizes in memory if sizes]
-            yield _gauge(f"process_{name}", what, samples)
+            yield _gauge(f"process_{name}", description, samples)
         yield _gauge(
             "process_edition",
             "Configuration revision that the process is using.",
             [(label, board.get_active_revision(row.row)) for label, row in rows],
         )
-        holds = board.committed_revision_number
-        yield _gauge("configuration_edition", "Current configuration revision.", [({}, holds)])
+        committed_revision_number = board.committed_revision_number
+        yield _gauge(
+            "configuration_edition",
+            "Current configuration revision.",
+            [({}, committed_revision_number)],
+        )
 
     def _worker_metrics(self) -> Iterator[Metric]:
         """Yield gauges of the active workers and of the calls that draining workers still handle.
@@ -443,12 +448,12 @@ class NodePrometheusCollector(Collector):
         Both are labelled by worker generation, which distinguishes old workers from their
         replacements.
         """
-        places = self._child.tables.places
-        generations = Counter(places.generation(place) for place in places.active_slots())
+        worker_table = self._child.tables.places
+        generations = Counter(worker_table.generation(slot) for slot in worker_table.active_slots())
         calls = Counter(dict.fromkeys(generations, 0))
-        for place in places.active_slots():
-            calls[places.generation(place)] += places.active_calls(place)
-        for name, what, found in (
+        for slot in worker_table.active_slots():
+            calls[worker_table.generation(slot)] += worker_table.active_calls(slot)
+        for name, description, found in (
             ("workers", "Active workers, by generation.", generations),
             (
                 "draining_calls",
@@ -457,7 +462,9 @@ class NodePrometheusCollector(Collector):
             ),
         ):
             yield _gauge(
-                name, what, [({"generation": str(each)}, value) for each, value in found.items()]
+                name,
+                description,
+                [({"generation": str(item)}, value) for item, value in found.items()],
             )
 
     def _profile_metrics(self) -> Iterator[Metric]:
@@ -492,8 +499,8 @@ class NodePrometheusCollector(Collector):
             [({}, age)],
         )
         rows = [
-            ({"cluster": str(each["status"]["cluster_id"])}, each["status"])
-            for each in known["clusters"]
+            ({"cluster": str(item["status"]["cluster_id"])}, item["status"])
+            for item in known["clusters"]
         ]
         yield from _gauge_families("cluster", CLUSTER_METRICS, rows)
         peers = [

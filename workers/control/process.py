@@ -85,20 +85,20 @@ async def _serve(child: ChildProcessContext) -> None:
         for _, task in serving:
             task.cancel()
         ending = [endpoint.connections, *(http.connections for http, _ in serving)]
-        await asyncio.gather(*(each.shutdown_gracefully(SHUTDOWN_GRACE_S) for each in ending))
+        await asyncio.gather(*(item.shutdown_gracefully(SHUTDOWN_GRACE_S) for item in ending))
 
 
 def _serve_http(
     child: ChildProcessContext, endpoint: JsonRpcServer
 ) -> list[tuple[HttpEndpoint, asyncio.Task[None]]]:
     """Start the configured HTTP endpoints for metrics and management commands."""
-    found: list[HttpEndpoint] = []
+    http_endpoints: list[HttpEndpoint] = []
     metrics, commands = child.config.metrics.listen, child.config.control.http
     if metrics is not None:
         # import prometheus-client and h11 only if they are needed
         from workers.control.metrics import MetricsEndpoint
 
-        found.append(MetricsEndpoint(child, metrics, endpoint.forks))
+        http_endpoints.append(MetricsEndpoint(child, metrics, endpoint.forks))
     if commands is not None:
         from workers.control.http_commands import HttpCommandEndpoint
 
@@ -107,32 +107,32 @@ def _serve_http(
             from workers.control.api.endpoint import ApiEndpoint  # imports SQLAlchemy
 
             kind = ApiEndpoint
-        found.append(
+        http_endpoints.append(
             kind(child, commands, endpoint.handle_request_line, endpoint.commands, endpoint.forks)
         )
-    endpoint.forks.inherited_servers += [each.connections for each in found]
+    endpoint.forks.inherited_servers += [item.connections for item in http_endpoints]
     loop = asyncio.get_running_loop()
-    return [(each, loop.create_task(each.serve())) for each in found]
+    return [(item, loop.create_task(item.serve())) for item in http_endpoints]
 
 
 def _listen(folder: Path) -> socket.socket:
     """Create the control socket, binding through /proc to avoid the path length limit."""
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
-    directory = -1
+    directory_fd = -1
     try:
-        directory = os.open(folder, os.O_PATH | os.O_DIRECTORY)
+        directory_fd = os.open(folder, os.O_PATH | os.O_DIRECTORY)
         folder.joinpath(CONTROL_SOCKET).unlink(missing_ok=True)
         before = os.umask(0o117)
         try:
-            listener.bind(f"/proc/self/fd/{directory}/{CONTROL_SOCKET}")
+            listener.bind(f"/proc/self/fd/{directory_fd}/{CONTROL_SOCKET}")
         finally:
             os.umask(before)
         listener.listen(BACKLOG)
     except OSError as error:
         raise SipherdError(f"{folder / CONTROL_SOCKET}: {error.strerror}.") from None
     finally:
-        if directory >= 0:
-            os.close(directory)
+        if directory_fd >= 0:
+            os.close(directory_fd)
     return listener
 
 
@@ -220,19 +220,19 @@ class JsonRpcServer:
                     None, INVALID_REQUEST, f"More than {MAX_BATCH_REQUESTS} requests in one batch"
                 )
             )
-        answers: list[bytes] = []
+        responses: list[bytes] = []
         size = 0
-        for each in request:
+        for item in request:
             if size > MAX_RESPONSE_BYTES:
                 return _encode_line(
                     _error_response(
                         None, SERVER_ERROR, "Response too long: send the requests separately"
                     )
                 )
-            if given := self._execute_request(each):
-                answers.append(given.rstrip())
-                size += len(given)
-        return b"[" + b",".join(answers) + b"]\n" if answers else b""
+            if response := self._execute_request(item):
+                responses.append(response.rstrip())
+                size += len(response)
+        return b"[" + b",".join(responses) + b"]\n" if responses else b""
 
     def _execute_request(self, request: Any) -> bytes:
         """Run one JSON-RPC request and return its response, or b"" for a notification."""

@@ -109,10 +109,10 @@ class NodeStatistics:
         for column in found:
             if column not in counters.GAUGES:
                 self._process_table.reset_counter(column)
-        figures = self._policy_counters()
-        for name in figures.values():
+        policy_counters = self._policy_counters()
+        for name in policy_counters.values():
             if _matches_selector(f"{POLICY_PREFIX}{name}", selectors):
-                figures.reset(name)
+                policy_counters.reset(name)
         return bool(found or self.select_values(selectors))
 
     def read_node_wide_values(self) -> dict[str, int]:
@@ -176,8 +176,8 @@ class NodeStatistics:
         Return {} without reading them if none of the requested statistic names in `selectors` could
         match.
         """
-        asked = (ALL_SELECTOR, PKMEM_GROUP_PREFIX, *"0123456789")
-        if not any(each.startswith(asked) for each in selectors):
+        prefixes = (ALL_SELECTOR, PKMEM_GROUP_PREFIX, *"0123456789")
+        if not any(selector.startswith(prefixes) for selector in selectors):
             return {}
         return {
             f"{PKMEM_GROUP_PREFIX}{row.row}-{name}": value
@@ -189,7 +189,7 @@ class NodeStatistics:
         """Return the total bytes queued in the inboxes of all workers."""
         child = self._child
         at_work = child.tables.places.active_slots()
-        return sum(get_worker_inbox(child, place).used_bytes for place in at_work)
+        return sum(get_worker_inbox(child, worker_index).used_bytes for worker_index in at_work)
 
     def _dialog_gauges(self) -> dict[str, int]:
         """Return the current numbers of dialogs and subscriptions, and the dialog table's capacity.
@@ -214,7 +214,7 @@ class NodeStatistics:
         if page is None:
             return {}
         known = orjson.loads(page.read() or b'{"clusters": []}')
-        nodes = [node for each in known["clusters"] for node in each["list"]["Nodes"]]
+        nodes = [node for item in known["clusters"] for node in item["list"]["Nodes"]]
         up = sum(node["link_state"] == "Up" for node in nodes)
         return {
             "clusterer:clusterer_nodes": len(nodes),
@@ -225,7 +225,7 @@ class NodeStatistics:
 
 def _matches_selector(name: str, selectors: list[str]) -> bool:
     group, _, rest = name.partition(":")
-    return any(each in {ALL_SELECTOR, f"{group}:", name, rest} for each in selectors)
+    return any(selector in {ALL_SELECTOR, f"{group}:", name, rest} for selector in selectors)
 
 
 def is_monotonic_counter(name: str) -> bool:

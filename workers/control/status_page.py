@@ -127,17 +127,18 @@ class StatusPage:
 
     def _render_headline(self, gateways: list[dict[str, Any]]) -> str:
         troubles = [] if self._health.status == 0 else [self._health.reason]
-        for each in gateways:
-            name = each["name"]
-            if each["enabled"] and not each["up"]:
-                since = f" since {format_clock_time(each['since'])}" if each["since"] else ""
-                troubles.append(f"gateway {name} is down{since}: {each['reason']}")
-            elif each["enabled"] and name in self._rejecting_gateways:
+        for item in gateways:
+            name = item["name"]
+            if item["enabled"] and not item["up"]:
+                since = f" since {format_clock_time(item['since'])}" if item["since"] else ""
+                troubles.append(f"gateway {name} is down{since}: {item['reason']}")
+            elif item["enabled"] and name in self._rejecting_gateways:
                 troubles.append(f"gateway {name} {self._rejecting_gateways[name]}")
         if not troubles:
             return "<h1>No problems detected.</h1>"
-        first, *others = (escape_html(each[:1].upper() + each[1:]) for each in troubles)
-        return f"<h1 class=bad>{first}.{''.join(f' <small>{one}.</small>' for one in others)}</h1>"
+        first, *others = (escape_html(item[:1].upper() + item[1:]) for item in troubles)
+        further = "".join(f" <small>{problem}.</small>" for problem in others)
+        return f"<h1 class=bad>{first}.{further}</h1>"
 
     # -- Overview ---------------------------------------------------------------------------------
 
@@ -162,16 +163,20 @@ class StatusPage:
                 self._history.newest_events_in_category(EventCategory.FAILURES), MAX_EVENTS_SCANNED
             )
         )
-        found = [each for each in found if each.last_ms > (self._now - DAY_S) * 1_000]
+        found = [item for item in found if item.last_ms > (self._now - DAY_S) * 1_000]
         causes: dict[object, list[HistoryEvent]] = {}
-        for event in sorted(found, key=lambda each: each.last_ms, reverse=True):
+        for event in sorted(found, key=lambda item: item.last_ms, reverse=True):
             who = b"" if event.kind == EventKind.CALL and event.refuser else event.who
             cause = (event.kind, event.code, event.refuser, event.phrase, who)
             causes.setdefault(cause, []).append(event)
-        for first, *others in islice(causes.values(), MAX_FAILURES_SHOWN):
-            more = f" <span class=dim>({len(others)} more similar)</span>" if others else ""
-            time_of, said, is_bad = self._event_row(first, b"")
-            yield time_of, said + more, is_bad
+        for first, *history_events in islice(causes.values(), MAX_FAILURES_SHOWN):
+            similar = (
+                f" <span class=dim>({len(history_events)} more similar)</span>"
+                if history_events
+                else ""
+            )
+            time_of, description, is_bad = self._event_row(first, b"")
+            yield time_of, description + similar, is_bad
 
     def _event_row(self, event: HistoryEvent, search_term: bytes) -> tuple[str, str, bool]:
         """Return the table row for a history event, as (time, description, is_failure).
@@ -181,22 +186,22 @@ class StatusPage:
         moment = format_clock_time(event.last_ms // 1_000)
         if event.call_id and event.call_id != search_term:
             moment = render_search_link(decode_for_json(event.call_id), moment)
-        said = describe_history_event(self._history, event, search_term, HTML_FORMATTER)
-        return moment, said, event.category == EventCategory.FAILURES
+        description = describe_history_event(self._history, event, search_term, HTML_FORMATTER)
+        return moment, description, event.category == EventCategory.FAILURES
 
     def _render_gateways(self, gateways: list[dict[str, Any]]) -> str:
         rows = []
-        for each in sorted(gateways, key=lambda each: self._gateway_state(each) == "up")[
+        for item in sorted(gateways, key=lambda item: self._gateway_state(item) == "up")[
             :MAX_GATEWAYS_SHOWN
         ]:
-            name, state = each["name"], self._gateway_state(each)
-            calls = f"{each['calls']} of {each['most_calls'] or 'unlimited'}"
-            ratio = f"{100 * each['answered'] // each['tried']} %" if each["tried"] else ""
+            name, state = item["name"], self._gateway_state(item)
+            calls = f"{item['calls']} of {item['most_calls'] or 'unlimited'}"
+            ratio = f"{100 * item['answered'] // item['tried']} %" if item["tried"] else ""
             button = ""
             if self._allows_changes:
-                label, to = ("Disable", "0") if each["enabled"] else ("Enable", "1")
+                label, to = ("Disable", "0") if item["enabled"] else ("Enable", "1")
                 # disabling asks for confirmation first
-                method = "get" if each["enabled"] else "post"
+                method = "get" if item["enabled"] else "post"
                 button = markup.render_button_form(label, method, gateway=name, to=to)
             rows.append(
                 (
@@ -207,9 +212,9 @@ class StatusPage:
                     button,
                 )
             )
-        more = len(gateways) - len(rows)
-        told = f"<p class=dim>{more} more.</p>" if more > 0 else ""
-        return render_table("Gateways", ("Name", "State", "Calls", "Answered", ""), rows) + told
+        hidden_count = len(gateways) - len(rows)
+        footer = f"<p class=dim>{hidden_count} more.</p>" if hidden_count > 0 else ""
+        return render_table("Gateways", ("Name", "State", "Calls", "Answered", ""), rows) + footer
 
     def _gateway_state(self, gateway: dict[str, Any]) -> str:
         if not gateway["enabled"]:
@@ -223,14 +228,16 @@ class StatusPage:
         for profile in self._run_command("list_all_profiles").get("Profiles", []):
             name = profile["name"]
             values = self._run_command("profile_get_values", name).get("", [])
-            most = sorted(values, key=lambda each: -int(each["count"]))[:MAX_PROFILE_VALUES_SHOWN]
+            top_values = sorted(values, key=lambda item: -int(item["count"]))[
+                :MAX_PROFILE_VALUES_SHOWN
+            ]
             rows += [
                 (
                     escape_html(name),
-                    render_search_link(each["value"]) if each["value"] else "",
-                    str(each["count"]),
+                    render_search_link(item["value"]) if item["value"] else "",
+                    str(item["count"]),
                 )
-                for each in most
+                for item in top_values
             ]
         return render_table("Calls by profile", ("Profile", "Value", "Calls"), rows)
 
@@ -245,8 +252,8 @@ class StatusPage:
 
     def _render_databases(self) -> str:
         rows = [
-            (str(number), render_colored_state(each["state"], each["state"] == "up"))
-            for number, each in enumerate(self._run_command("db_status").get("databases", []))
+            (str(number), render_colored_state(item["state"], item["state"] == "up"))
+            for number, item in enumerate(self._run_command("db_status").get("databases", []))
         ]
         return render_table("Databases", ("Number", "State"), rows)
 
@@ -261,22 +268,22 @@ class StatusPage:
         )
         rows = [
             (
-                f"<span class={STATE_CSS_CLASSES.get(each['state'], 'bad')}>"
-                f"● {PHONE_STATE_LABELS.get(each['state'], each['state'])}</span>",
-                render_search_link(each["phone"]),
-                escape_html(each["since"]),
-                escape_html(each["from"]),
-                escape_html(each["agent"]),
+                f"<span class={STATE_CSS_CLASSES.get(item['state'], 'bad')}>"
+                f"● {PHONE_STATE_LABELS.get(item['state'], item['state'])}</span>",
+                render_search_link(item["phone"]),
+                escape_html(item["since"]),
+                escape_html(item["from"]),
+                escape_html(item["agent"]),
             )
-            for each in found["Phones"]
+            for item in found["Phones"]
         ]
         total = sum(found[state] for state in STATES)
-        more = f"<p class=dim>{total - len(rows)} more.</p>" if total > len(rows) else ""
+        footer = f"<p class=dim>{total - len(rows)} more.</p>" if total > len(rows) else ""
         return (
             f"<h2>Phones</h2><form class=find><input name=phones value='{escape_html(aor_filter)}' "
             "placeholder='Part of a name' aria-label='Part of a name'><button>Show</button></form>"
             f"<p>{counts}</p>"
-            f"{render_table('', ('State', 'Phone', 'Since', 'From', 'User agent'), rows)}{more}"
+            f"{render_table('', ('State', 'Phone', 'Since', 'From', 'User agent'), rows)}{footer}"
         )
 
     # -- Search results for a phone, gateway, address or call -------------------------------------
@@ -288,30 +295,31 @@ class StatusPage:
                 (render_search_link(decode_for_json(name)),) for name in names[:MAX_EVENTS_SHOWN]
             ]
             return render_table("Multiple matches", ("Number",), rows)
-        who = decode_for_json(names[0]) if names else query
-        found = self._run_command("dlg_find", who).get("Dialogs", [])
-        calls = [self._call_row(each, query) for each in found]
-        past = self._history.search(who.encode(), MAX_EVENTS_SHOWN)
-        gateway = [each for each in gateways if each["name"] == who]
+        subject = decode_for_json(names[0]) if names else query
+        found = self._run_command("dlg_find", subject).get("Dialogs", [])
+        calls = [self._call_row(item, query) for item in found]
+        past = self._history.search(subject.encode(), MAX_EVENTS_SHOWN)
+        gateway = [item for item in gateways if item["name"] == subject]
         if gateway:
-            past = self._gateway_events(who.encode(), past)
-        ladder = markup.render_ladder_diagram(self._traced_messages(who.encode()))
-        phone = self._run_command("ul_show_contact", "location", who)
-        contacts = [self._render_contact(each) for each in phone.get("Contacts", [])]
+            past = self._gateway_events(subject.encode(), past)
+        ladder = markup.render_ladder_diagram(self._traced_messages(subject.encode()))
+        phone = self._run_command("ul_show_contact", "location", subject)
+        contacts = [self._render_contact(item) for item in phone.get("Contacts", [])]
         is_phone = not (
-            gateway or ladder or any(decode_for_json(each.call_id) == who for each in past)
+            gateway or ladder or any(decode_for_json(item.call_id) == subject for item in past)
         )
-        nobody = "<p>No phone is registered under this name.</p>" if is_phone else ""
+        notice = "<p>No phone is registered under this name.</p>" if is_phone else ""
         since = self._history.oldest_event_ms()
-        happened = [self._event_row(each, who.encode()) for each in past]
+        event_rows = [self._event_row(item, subject.encode()) for item in past]
         return "".join(
             [
-                self._render_gateways(gateway) or f"<h2>{escape_html(phone.get('AOR', who))}</h2>",
-                "".join(contacts) or nobody,
+                self._render_gateways(gateway)
+                or f"<h2>{escape_html(phone.get('AOR', subject))}</h2>",
+                "".join(contacts) or notice,
                 render_table("Active calls", ("Since", "Call", ""), calls),
-                "" if ladder else self._render_traced_calls(who.encode()),
-                markup.render_events("History", happened),
-                "" if happened or ladder else "<p>No events recorded.</p>",
+                "" if ladder else self._render_traced_calls(subject.encode()),
+                markup.render_events("History", event_rows),
+                "" if event_rows or ladder else "<p>No events recorded.</p>",
                 ladder,
                 f"<p class=dim>History available since {format_clock_time(since // 1_000)}.</p>"
                 if since
@@ -322,10 +330,10 @@ class StatusPage:
     def _traced_messages(self, call_id: bytes) -> list[TracedMessage]:
         """Return the SIP messages of a call that a trace has captured."""
         with suppress(ShmError, OSError):
-            kept = TracedMessageStore.open_shared(
+            store = TracedMessageStore.open_shared(
                 str(self._child.config.node.runtime_dir / TRACED_MESSAGES_FILE)
             )
-            return kept.messages_for_call(call_id, MAX_MESSAGES_SHOWN)
+            return store.messages_for_call(call_id, MAX_MESSAGES_SHOWN)
         return []
 
     def _render_traced_calls(self, search_term: bytes) -> str:
@@ -343,7 +351,7 @@ class StatusPage:
             ):
                 moment = format_clock_time(traced.timestamp_us // 1_000_000)
                 parties = " → ".join(
-                    render_search_link(decode_for_json(each)) for each in (caller, callee)
+                    render_search_link(decode_for_json(item)) for item in (caller, callee)
                 )
                 rows.append((render_search_link(decode_for_json(traced.call_id), moment), parties))
         return render_table("Traced calls", ("Time", "Call"), rows)
@@ -352,26 +360,26 @@ class StatusPage:
         """Return a gateway's most recent calls, merged with its up and down events."""
         categories = (EventCategory.GATEWAY_CALLS, EventCategory.FAILURES)
         calls = [
-            each
+            item
             for category in categories
-            for each in islice(
+            for item in islice(
                 self._history.newest_events_in_category(category), MAX_EVENTS_SCANNED
             )
-            if each.kind == EventKind.CALL and name in each.gateways.split()
+            if item.kind == EventKind.CALL and name in item.gateways.split()
         ]
         # remove duplicates but keep the order of simultaneous events
         found = dict.fromkeys((*state_events, *calls))
-        return sorted(found, key=lambda each: -each.last_ms)[:MAX_EVENTS_SHOWN]
+        return sorted(found, key=lambda item: -item.last_ms)[:MAX_EVENTS_SHOWN]
 
     def _render_contact(self, contact: dict[str, Any]) -> str:
-        place = str(contact.get("Received") or contact["Contact"]).partition(":")[2]
-        place = place.rpartition("@")[2].partition(";")[0]
+        address = str(contact.get("Received") or contact["Contact"]).partition(":")[2]
+        address = address.rpartition("@")[2].partition(";")[0]
         nat = " behind NAT" if contact["Cflags"] else ""
         since = f" since {contact['Since']}" if "Since" in contact else ""
         agent = f", {contact['User-agent']}" if contact["User-agent"] else ""
         return (
             f"<p><span class=good>Registered</span>{escape_html(f'{since}{agent}, ')}"
-            f"{HTML_FORMATTER.format_address(place.encode())}{nat}</p>"
+            f"{HTML_FORMATTER.format_address(address.encode())}{nat}</p>"
         )
 
     def _call_row(self, call: dict[str, Any], query: str) -> Row:
@@ -382,7 +390,7 @@ class StatusPage:
             else "ringing"
         )
         caller, callee = (str(call[side]).partition(":")[2] for side in ("from_uri", "to_uri"))
-        sides = (str(call["account"]) or caller, callee)
+        parties = (str(call["account"]) or caller, callee)
         button = (
             markup.render_button_form("End", "get", q=query, end=call["ID"])
             if self._allows_changes
@@ -390,7 +398,7 @@ class StatusPage:
         )
         return (
             render_search_link(call["callid"], since),
-            " → ".join(map(render_search_link, sides)),
+            " → ".join(map(render_search_link, parties)),
             button,
         )
 
@@ -447,15 +455,16 @@ def format_status_suffix(event: HistoryEvent | None) -> str:
 def _render_confirmation(fields: Mapping[str, str]) -> str:
     """Render the confirmation prompt for ending a call or disabling a gateway."""
     if "end" in fields:
-        asked, label = "End this call?", "End call"
-        given = {name: fields[name] for name in ("q", "end") if name in fields}
+        prompt, label = "End this call?", "End call"
+        hidden_fields = {name: fields[name] for name in ("q", "end") if name in fields}
     else:
         name = fields["gateway"]
-        asked = f"Disable {name}? Its active calls continue; new calls go to other gateways."
-        label, given = "Disable", {"gateway": name, "to": fields.get("to", "0")}
+        prompt = f"Disable {name}? Its active calls continue; new calls go to other gateways."
+        label, hidden_fields = "Disable", {"gateway": name, "to": fields.get("to", "0")}
     back = render_search_link(fields["q"], "No") if "q" in fields else "<a href=/>No</a>"
     return (
-        f"<h2>{escape_html(asked)}</h2>{markup.render_button_form(label, 'post', **given)}<p>"
+        f"<h2>{escape_html(prompt)}</h2>"
+        f"{markup.render_button_form(label, 'post', **hidden_fields)}<p>"
         f"{back}</p>"
     )
 

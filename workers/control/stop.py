@@ -19,13 +19,14 @@ POLL_INTERVAL_S: Final = 0.01
 def stop_server(folder: Path, timeout_s: float = STOP_TIMEOUT_S) -> None:
     """Stop the server with SIGTERM, or with SIGKILL if it is frozen or exceeds the timeout."""
     until = time.monotonic() + timeout_s
-    told = supervisor_pid(folder) if is_server_stopping(folder) else 0
+    stopping_pid = supervisor_pid(folder) if is_server_stopping(folder) else 0
     while is_runtime_dir_in_use(folder):
         is_deaf = is_server_frozen(folder) or time.monotonic() >= until
         pid = supervisor_pid(folder)
-        if pid and (is_deaf or pid != told):  # a second SIGTERM would abort the graceful shutdown
+        # a second SIGTERM would abort the graceful shutdown
+        if pid and (is_deaf or pid != stopping_pid):
             # the supervisor has exited and its children will follow
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL if is_deaf else signal.SIGTERM)
-            told = pid
+            stopping_pid = pid
         time.sleep(POLL_INTERVAL_S)

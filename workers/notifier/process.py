@@ -54,9 +54,9 @@ def run(child: ChildProcessContext) -> int:
     """Run the notifier process until it is asked to stop."""
     subscriptions, calls = create_subscription_store(child, HybridClock()), child.tables.dialogs
     assert calls is not None
-    news = child.reader_eventfds[READER_NOTIFIER]
+    wakeup_fd = child.reader_eventfds[READER_NOTIFIER]
     return run_periodic_loop(
-        child, NotifierProcess(child, subscriptions, calls).run_iteration, news
+        child, NotifierProcess(child, subscriptions, calls).run_iteration, wakeup_fd
     )
 
 
@@ -202,7 +202,9 @@ class NotifierProcess:
         were lost, in which case the tables must be rescanned.
         """
         ring = self._change_reader.ring
-        changed: dict[int, set[bytes]] = {each: set() for each in FOLLOWED_TABLES}
+        changed: dict[int, set[bytes]] = {
+            followed_table: set() for followed_table in FOLLOWED_TABLES
+        }
         for _ in range(CHANGE_BATCH_SIZE):
             state = self._change_reader.read_next_entry(int(now * 1_000))
             if state == NO_ENTRY_YET:

@@ -58,10 +58,10 @@ def from_validation_error(error: ValidationError) -> Problem:
     """Convert pydantic's errors to a 422, leaving out the input, which may be a password."""
     errors = [
         (
-            each["loc"],
-            _REASON_BY_ERROR_TYPE.get(each["type"]) or each["msg"].removeprefix("Value error, "),
+            item["loc"],
+            _REASON_BY_ERROR_TYPE.get(item["type"]) or item["msg"].removeprefix("Value error, "),
         )
-        for each in error.errors(include_input=False)
+        for item in error.errors(include_input=False)
     ]
     return Problem(HTTPStatus.UNPROCESSABLE_ENTITY, errors=errors)
 

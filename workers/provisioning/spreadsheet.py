@@ -75,9 +75,9 @@ class Sheet:
         reader = csv.reader(
             lines, delimiter=self._delimiter, skipinitialspace=is_spaced, strict=True
         )
-        named = {index for index, cell in enumerate(header) if cell.strip()}
+        named_columns = {index for index, cell in enumerate(header) if cell.strip()}
         # A blank header cell on the left is a row index; on the right it is a trailing delimiter.
-        width, stripped_header = max(named) + 1, [cell.strip() for cell in header]
+        width, stripped_header = max(named_columns) + 1, [cell.strip() for cell in header]
         line = first_line
         try:
             for row in reader:

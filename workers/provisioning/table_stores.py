@@ -103,8 +103,8 @@ class TableStore(Store[BodyT]):
 
     def page(self, after: str, limit: int) -> Page:
         """Return records, sorted by id as text."""
-        ids = sorted(each for each in self._rows_by_record_id if each > after)
-        items = [document for each in ids[:limit] if (document := self.get(each))]
+        ids = sorted(item for item in self._rows_by_record_id if item > after)
+        items = [document for item in ids[:limit] if (document := self.get(item))]
         return Page(items, ids[limit - 1] if len(ids) > limit else None)
 
     def put(self, entries: Sequence[Entry[BodyT]]) -> int:
@@ -291,7 +291,9 @@ class GatewayStore(TableStore[Gateway]):
         added = {entry.id for entry in entries} - self._rows_by_record_id.keys()
         if added:
             names = {*added, *self._rows_by_record_id, *_carrier_names(self.connection)}
-            names.update(name for each in self.config.gateways.values() for name in each.members)
+            names.update(
+                name for gateway in self.config.gateways.values() for name in gateway.members
+            )
             if len(names) > MAX_GATEWAYS:
                 raise conflict(
                     (), f"a node supports at most {MAX_GATEWAYS:,} gateways and carriers"
@@ -337,7 +339,7 @@ class RouteStore(TableStore[Route]):
         """
         group, own_rows = int(record_id.partition("/")[0]), []
         for row in super().pop_record_rows(record_id):
-            if others := [each for each in _group_ids(row) if each != group]:
+            if others := [item for item in _group_ids(row) if item != group]:
                 self._update([(row, {"groupid": ",".join(map(str, others))})])
             else:
                 own_rows.append(row)
@@ -376,12 +378,12 @@ class RouteStore(TableStore[Route]):
         ]
 
     def _gwlist(self, rule: Rule, path: FieldPath) -> str:
-        for index, each in enumerate(rule.gateways):
-            if each.name not in self._destinations:
-                raise conflict((*path, index, "name"), f"gateway {each.name} does not exist")
+        for index, item in enumerate(rule.gateways):
+            if item.name not in self._destinations:
+                raise conflict((*path, index, "name"), f"gateway {item.name} does not exist")
         gwlist = ",".join(
-            each.name if each.weight == 1 else f"{each.name}={each.weight}"
-            for each in rule.gateways
+            item.name if item.weight == 1 else f"{item.name}={item.weight}"
+            for item in rule.gateways
         )
         if len(gwlist) > MAX_GWLIST_CHARS:
             raise invalid(path, f"the names and weights exceed {MAX_GWLIST_CHARS} characters")
@@ -403,7 +405,7 @@ def _split_list_column(row: Row, name: str) -> list[str]:
 
 
 def _group_ids(row: Row) -> list[int]:
-    return [int(each.removesuffix(".0")) for each in _split_list_column(row, "groupid")]
+    return [int(item.removesuffix(".0")) for item in _split_list_column(row, "groupid")]
 
 
 def _split_gwlist(row: Row) -> WeightedNames:

@@ -48,12 +48,12 @@ class Progress:
         self._is_terminal = sys.stderr.isatty()
         self._next_at = 0.0
 
-    def show(self, activity: str, done: int, total: int) -> None:
+    def show(self, activity: str, completed: int, total: int) -> None:
         """Update the line, at most ten times a second."""
         if self._is_terminal and (now := time.monotonic()) >= self._next_at:
             self._next_at = now + PROGRESS_INTERVAL_S
-            percent = 100 * done // max(total, 1)
-            line = f"\r\x1b[K{activity}: {done:,} of {total:,} ({percent}%)"
+            percent = 100 * completed // max(total, 1)
+            line = f"\r\x1b[K{activity}: {completed:,} of {total:,} ({percent}%)"
             print(line, end="", file=sys.stderr, flush=True)
 
     def clear(self) -> None:
@@ -69,7 +69,7 @@ class UserImport:
     def __init__(self, data: bytes, encoding: str | None, config: Config) -> None:
         self._config, self._progress = config, Progress()
         self._own_domains = subscribers.own_domains(config)
-        self._served_domains = Domains(each.encode() for each in self._own_domains)
+        self._served_domains = Domains(own_domain.encode() for own_domain in self._own_domains)
         self._users_without_domain: set[str] = set()  # existing users whose row has an empty domain
         self._lines_by_warning: dict[str, list[int]] = {}  # the lines that each warning applies to
         self._line_by_user: dict[tuple[str, str], int] = {}
@@ -93,15 +93,15 @@ class UserImport:
             found.append(f"line {lines[0]}{others}: {remark}")
         counts = Counter(domain for _, domain in self._users if domain)
         unserved = [
-            each for each in counts if not self._served_domains.is_local_host(each.encode())
+            item for item in counts if not self._served_domains.is_local_host(item.encode())
         ]
         found += [
-            f"domain {each} is not served (users: {counts[each]:,}); "
+            f"domain {item} is not served (users: {counts[item]:,}); "
             "add it to [node] domains or to the table domain"
-            for each in unserved[:MAX_REPORTED_PROBLEMS]
+            for item in unserved[:MAX_REPORTED_PROBLEMS]
         ]
-        if more := len(unserved[MAX_REPORTED_PROBLEMS:]):
-            found.append(f"{more:,} more domains are not served")
+        if omitted := len(unserved[MAX_REPORTED_PROBLEMS:]):
+            found.append(f"{omitted:,} more domains are not served")
         return found
 
     def write(self, url: str) -> dict[tuple[str, str], WriteOutcome]:
@@ -146,8 +146,8 @@ class UserImport:
                 self._add(record)
             except SipherdError as error:
                 errors.append(f"line {record.line}: {error}")
-        if more := len(errors[MAX_REPORTED_PROBLEMS:]):
-            errors[MAX_REPORTED_PROBLEMS:] = [f"{more:,} more lines have errors"]
+        if omitted := len(errors[MAX_REPORTED_PROBLEMS:]):
+            errors[MAX_REPORTED_PROBLEMS:] = [f"{omitted:,} more lines have errors"]
         if errors:
             raise SipherdError("\n".join(errors))
 

@@ -93,7 +93,7 @@ class SourceBanManager:
             self._cluster_ban_table.remove(name)
             self.ban(address, self._ban_duration_s, "wrong passwords")
 
-    def _ban(self, source: int, seconds: float, now_ms: int, **why: object) -> bool:
+    def _ban(self, source: int, seconds: float, now_ms: int, **reason: object) -> bool:
         name = format_source_key(source).encode()
         banned_ms = int(seconds * 1_000)
         # Record the event first: if this process is killed here, the next one repeats the ban.
@@ -103,7 +103,7 @@ class SourceBanManager:
         if not self._sources.insert_and_ban(source, now_ms + banned_ms, now_ms):
             return False
         self._counters.add(ids.FLOOD_BANS, 1)
-        self._log.warning("source banned", source=name, **why, seconds=seconds)
+        self._log.warning("source banned", source=name, **reason, seconds=seconds)
         return True
 
 

@@ -52,8 +52,8 @@ class ChildProcessContext:
     """Context passed to a child process's `run(child) -> int`; created after the fork."""
 
     __slots__ = (
-        "_beat",
         "_heartbeat_disabled",
+        "_record_heartbeat",
         "_report_ready",
         "_revision_follower",
         "clusterer_mailbox",
@@ -114,13 +114,13 @@ class ChildProcessContext:
     # shared state through which a reload offers a configuration revision
     revision_board: ConfigRevisionBoard
     policy_bytecode: bytes  # the policy, compiled
-    prepare: Prepare  # prepares for a new configuration revision; run() may replace it
+    prepare: PrepareReload  # prepares for a new configuration revision; run() may replace it
 
     def __init__(self, ready: Callable[[], object], **values: object) -> None:
         for name, value in values.items():
             setattr(self, name, value)
         self._report_ready: Callable[[], object] | None = ready
-        self._beat = self.tables.slots.record_heartbeat
+        self._record_heartbeat = self.tables.slots.record_heartbeat
         self.readers = ChangeRingReaders(self.tables.changes, getattr(self, "reader_eventfds", []))
         self._revision_follower = ConfigReloadFollower(self.revision_board, self.slot)
         self.prepare = _nothing_to_prepare
@@ -150,7 +150,7 @@ class ChildProcessContext:
 
     def heartbeat_only(self) -> None:
         """Update the heartbeat without applying a pending reload."""
-        self._beat(self.slot, time.monotonic_ns() // 1_000_000)
+        self._record_heartbeat(self.slot, time.monotonic_ns() // 1_000_000)
 
     def heartbeat_and_yield(self) -> None:
         """Update the heartbeat and yield the CPU between two chunks of long-running work."""
@@ -239,7 +239,7 @@ def run_child_entry_point(child: ChildProcessContext, spec: ChildSpec) -> int:
 Commit = Callable[[], None]
 # Prepares for a new revision, given a context with the new configuration, without changing
 # anything. Returns None if it needs more time; it is then called again.
-Prepare = Callable[["ChildProcessContext"], Commit | None]
+PrepareReload = Callable[["ChildProcessContext"], Commit | None]
 
 
 class ConfigReloadFollower:

@@ -16,6 +16,6 @@ def load_metric_samples(path: Path) -> list[Sample]:
     """Load the stored samples; return an empty list if the file is missing or invalid."""
     try:
         found = orjson.loads(path.read_bytes())
-        return [[int(number) for number in each][:4] for each in found if len(each) >= 4]
+        return [[int(number) for number in item][:4] for item in found if len(item) >= 4]
     except (OSError, ValueError, TypeError):
         return []

@@ -108,7 +108,7 @@ class GatewayDefinitionSource:
         """The carriers in dr_carriers, each with its name and enabled flag."""
         table_data = self.table_data.get("carriers", {})
         return [
-            build_carrier_entry(name, Carrier(*each).enabled) for name, each in table_data.items()
+            build_carrier_entry(name, Carrier(*item).enabled) for name, item in table_data.items()
         ]
 
 
@@ -119,7 +119,7 @@ def _has_same_gateways(
     """Return True if two configurations have the same gateways in the same order."""
     return sets is previous_sets or (
         sets == previous_sets
-        and all([*each.members] == [*previous_sets[n].members] for n, each in sets.items())
+        and all([*item.members] == [*previous_sets[n].members] for n, item in sets.items())
     )
 
 
@@ -132,30 +132,30 @@ def build_gateway_set_definitions(
     """
     groups: GatewaySetsByName = {}
     later = table_data.get("later", {})
-    has_tables = any(each.table for each in sets.values())
-    described = [each for group in sets.values() if has_tables for each in group.members.items()]
+    has_tables = any(item.table for item in sets.values())
+    described = [item for group in sets.values() if has_tables for item in group.members.items()]
     accounts = {
         name: gateway_account_fields(build_gateway_entry(name, member))
         for name, member in described
     }
-    for title, each in sets.items():
-        options = (each.order, each.probe, each.keep_uri)
-        if not each.table:
-            members = [build_gateway_entry(name, member) for name, member in each.members.items()]
+    for title, item in sets.items():
+        options = (item.order, item.probe, item.keep_uri)
+        if not item.table:
+            members = [build_gateway_entry(name, member) for name, member in item.members.items()]
             groups[title] = GatewaySetDefinition(*options, members=members)
             continue
         numbered = table_data.get("groups", {}).get(title, {})
-        if table_data and each.table in SINGLE_SET_TABLES:
+        if table_data and item.table in SINGLE_SET_TABLES:
             numbered = numbered or {0: []}  # an empty table still yields a set
         for number, rows in numbered.items():
-            name = title if each.table in SINGLE_SET_TABLES else f"{title}:{number}"
+            name = title if item.table in SINGLE_SET_TABLES else f"{title}:{number}"
             members = [
                 entry._replace(**{**later.get(entry.name, {}), **accounts.get(entry.name, {})})
                 for entry in (GatewayEntry(*row) for row in rows)
             ]
-            if each.table == DISPATCHER_TABLE:
+            if item.table == DISPATCHER_TABLE:
                 members.sort(key=lambda entry: entry.priority)
-            groups[name] = GatewaySetDefinition(*options, each.table, int(number), members)
+            groups[name] = GatewaySetDefinition(*options, item.table, int(number), members)
     return groups
 
 
@@ -166,8 +166,8 @@ def gateway_account_fields(entry: GatewayEntry) -> dict[str, Any]:
     gateway set that contains the gateway.
     """
     account_fields = {*REGISTRATION_FIELDS} - {"uri", "socket"} if entry.username else ()
-    named = [each for each in ("our_name", "user", "sources") if getattr(entry, each)]
-    return {each: getattr(entry, each) for each in (*account_fields, *named)}
+    extension_names = [item for item in ("our_name", "user", "sources") if getattr(entry, item)]
+    return {item: getattr(entry, item) for item in (*account_fields, *extension_names)}
 
 
 def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayEntry:
@@ -175,7 +175,7 @@ def build_gateway_entry(name: str, member: settings.GatewaySettings) -> GatewayE
     user, uri = member.username, parse_uri(member.uri.encode())
     at_gateway = "sip:" + f"{user}@" * bool(user) + uri.host.decode()
     aor = member.aor or (f"sip:{user}" if "@" in user else at_gateway)
-    entry = GatewayEntry(name, **{each: getattr(member, each) for each in SHARED_GATEWAY_FIELDS})
+    entry = GatewayEntry(name, **{field: getattr(member, field) for field in SHARED_GATEWAY_FIELDS})
     return entry._replace(
         socket="" if member.listener is None else str(member.listener),
         register=member.register_seconds,
@@ -218,7 +218,7 @@ def unique_gateway_entries(groups: GatewaySetsByName) -> Iterator[GatewayEntry]:
 def build_gateways(
     source: GatewayDefinitionSource,
     table: GatewayTable,
-    uniform: Callable[[], float] = random.random,
+    random_float: Callable[[], float] = random.random,
 ) -> Gateways:
     """Build the `Gateways` object that a worker's policy routes requests to."""
     from proxy.features.gateways.failover import (
@@ -246,9 +246,11 @@ def build_gateways(
         sets[title] = GatewaySet(members, ORDERS[group.selection_order], by_turns)
         if group.database_table == DR_GATEWAYS_TABLE and source.snapshot is not None:
             router = build_dynamic_router(source.snapshot, source.table_data, members, table)
-    gateways = Gateways(sets, table, uniform, router)
+    gateways = Gateways(sets, table, random_float, router)
     for name in (
-        name for each in unique_gateway_entries(source.groups) for name in each.resource_limits
+        name
+        for gateway_entry in unique_gateway_entries(source.groups)
+        for name in gateway_entry.resource_limits
     ):
         with suppress(ShmError):
             table.claim_row(name, now)
@@ -262,7 +264,7 @@ def build_dynamic_router(
     table: GatewayTable,
 ) -> DynamicRouter:
     """Build the router that applies the dr_rules rules to the dr_gateways gateways."""
-    carriers = {name: Carrier(*each) for name, each in table_data["carriers"].items()}
+    carriers = {name: Carrier(*item) for name, item in table_data["carriers"].items()}
     now, rows = int(time.time()), {}
     for name in carriers:
         with suppress(TableFull):
@@ -271,7 +273,7 @@ def build_dynamic_router(
     def is_enabled(name: str) -> bool:
         return not table.is_disabled(rows[name]) if name in rows else carriers[name].enabled
 
-    gateways = {each.name: each for each in members}
+    gateways = {item.name: item for item in members}
     return DynamicRouter(
         route_table, gateways, carriers, table_data["users"], decode_routing_rules, is_enabled
     )
@@ -287,7 +289,7 @@ def build_carrier_entry(name: str, enabled: bool) -> GatewayEntry:
 
 def decode_routing_rules(value: bytes) -> list[DynamicRoutingRule]:
     """Decode the routing rules of one group and prefix from the snapshot."""
-    return [DynamicRoutingRule(*each) for each in orjson.loads(value)]
+    return [DynamicRoutingRule(*load) for load in orjson.loads(value)]
 
 
 def register_advertised_hostnames(worker: WorkerContext, groups: GatewaySetsByName) -> None:
@@ -296,7 +298,9 @@ def register_advertised_hostnames(worker: WorkerContext, groups: GatewaySetsByNa
     The names come from the gateways' `our_name` setting.
     """
     members = (entry for group in groups.values() for entry in group.members)
-    worker.identity.add_host_names({each.our_name.encode() for each in members if each.our_name})
+    worker.identity.add_host_names(
+        {member.our_name.encode() for member in members if member.our_name}
+    )
     worker.registrar.rules.domains.add_hosts([host for host, _ in worker.identity.names])
 
 
@@ -337,9 +341,9 @@ def find_superseded_overrides(
     because other nodes may still have the old definition.
     """
     commands = {
-        each.subject[-1]: each
-        for each in state_store.records_of_kind(ADMIN_STATE_RECORD)
-        if len(each.payload) == 2
+        item.subject[-1]: item
+        for item in state_store.records_of_kind(ADMIN_STATE_RECORD)
+        if len(item.payload) == 2
     }
     found = set()
     for entry in (*unique_gateway_entries(source.groups), *source.carriers) if commands else ():

@@ -56,4 +56,4 @@ def list_impairments(
 
 def worst_severity(impairments: Iterable[Impairment]) -> Severity:
     """Return the highest severity among the impairments."""
-    return max((SEVERITIES[each.name] for each in impairments), default=Severity.NONE)
+    return max((SEVERITIES[impairment.name] for impairment in impairments), default=Severity.NONE)

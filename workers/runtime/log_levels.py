@@ -29,8 +29,8 @@ class SharedLogLevels:
 
     def set_level(self, level: int, row: int | None = None) -> None:
         """Set the log level of process `row`, or of all processes if `row` is None."""
-        for each in range(MAX_PROCESS_ROWS) if row is None else (row,):
-            self.levels[each] = level + _LEVEL_BYTE_OFFSET
+        for item in range(MAX_PROCESS_ROWS) if row is None else (row,):
+            self.levels[item] = level + _LEVEL_BYTE_OFFSET
 
     def get_level(self, row: int) -> int:
         """The log level of process `row`, as OpenSIPS numbers them."""

@@ -36,7 +36,7 @@ BACKLOG_BYTES: Final = 1 << 20
 # Disk full or out of memory: probably temporary, and the lines from that period matter most.
 TRANSIENT_ERRNOS: Final = {errno.ENOSPC, errno.EDQUOT, errno.EIO, errno.ENOMEM, errno.ENOBUFS}
 
-Write = Callable[[bytes], bool]
+WriteLine = Callable[[bytes], bool]
 
 
 class LogRateLimiter:
@@ -84,7 +84,7 @@ class Log:
     rate-limited per event.
     """
 
-    def __init__(self, style: LogStyle, page: SharedLogLevels, write: Write) -> None:
+    def __init__(self, style: LogStyle, page: SharedLogLevels, write: WriteLine) -> None:
         self.style = style
         self.dropped = 0  # lines that found the pipe full
         self._levels = page.levels
@@ -175,11 +175,11 @@ class Log:
 
 
 def format_text_log_line(
-    when: datetime, level: str, process_label: str, event: str, fields: dict[str, object]
+    timestamp: datetime, level: str, process_label: str, event: str, fields: dict[str, object]
 ) -> bytes:
     """Format a human-readable log line: time, level, process, event, key=value."""
     words = [
-        when.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+        timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         level,
         f"{process_label}:",
     ]
@@ -189,12 +189,12 @@ def format_text_log_line(
 
 
 def format_json_log_line(
-    when: datetime, level: str, process_label: str, event: str, fields: dict[str, object]
+    timestamp: datetime, level: str, process_label: str, event: str, fields: dict[str, object]
 ) -> bytes:
     """Format a log line as one JSON object."""
     process, _, pid = process_label.rpartition("[")
     head = {
-        "time": when.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
+        "time": timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
         "level": level,
         "process": process,
         "pid": int(pid.rstrip("]")),
@@ -202,8 +202,10 @@ def format_json_log_line(
     }
     # shorten the values, because truncated JSON is invalid
     for show in (_json_value, _truncate_value, _replace_with_ellipsis):
-        more = {f"{key}_" if key in head else key: show(value) for key, value in fields.items()}
-        text = terminal_safe_json(orjson.dumps(head | more))
+        extra_fields = {
+            f"{key}_" if key in head else key: show(value) for key, value in fields.items()
+        }
+        text = terminal_safe_json(orjson.dumps(head | extra_fields))
         if len(text) < MAX_LINE_BYTES:
             return text + b"\n"
         head["event"] = _truncate_value(event)

@@ -32,7 +32,7 @@ def build_media_relay_sets(
         number, _, engine = described.rpartition(RELAY_SET_SEPARATOR)
         address, _, weight = engine.partition("=")
         members = found.setdefault(int(number or 0), [])
-        if address not in {each.uri for each in members}:
+        if address not in {member.uri for member in members}:
             entry = GatewayEntry(f"rtpengine {address}", address, weight=int(weight or 1))
             members.append(entry)
     return dict(sorted(found.items()))
@@ -50,8 +50,8 @@ def build_relay_gateways(sets: MediaRelaySets, table: GatewayTable) -> dict[int,
         for entry in entries:
             with suppress(TableFull):
                 row = table.claim_row(entry.name.encode(), int(time.time()))
-                found = Gateway(entry._replace(name=entry.uri), row)
-                members.setdefault(number, []).append(found)
+                gateway = Gateway(entry._replace(name=entry.uri), row)
+                members.setdefault(number, []).append(gateway)
     return members
 
 

@@ -95,23 +95,23 @@ class TimerecFlagUpdater:
             return
         if source.snapshot is not self._route_snapshot:
             self._route_snapshot = source.snapshot
-            self._predicates = [parse_timerec(each) for each in source.table_data["times"]]
+            self._predicates = [parse_timerec(item) for item in source.table_data["times"]]
         now = datetime.fromtimestamp(wall, UTC)
-        for number, holds in enumerate(self._predicates):
-            if source.snapshot.is_recurrence_active(number) != holds(now):
-                source.snapshot.set_recurrence_active(number, holds(now))
+        for number, is_active_at in enumerate(self._predicates):
+            if source.snapshot.is_recurrence_active(number) != is_active_at(now):
+                source.snapshot.set_recurrence_active(number, is_active_at(now))
 
 
 def parse_timerec(text: str) -> TimePredicate:
     """Parse a recurrence expression into a predicate on datetimes; ValueError if invalid."""
-    tokens = [each.strip() for each in _tokenize_timerec(text)]
+    tokens = [item.strip() for item in _tokenize_timerec(text)]
     try:
-        holds, rest = _parse_or(tokens)
+        predicate, rest = _parse_or(tokens)
     except OverflowError:
         raise ValueError("it extends beyond the year 9999") from None
     if rest:
         raise ValueError(f"unexpected {rest[0]!r}")
-    return holds
+    return predicate
 
 
 def _tokenize_timerec(text: str) -> list[str]:
@@ -121,13 +121,13 @@ def _tokenize_timerec(text: str) -> list[str]:
     """
     tokens: list[str] = []
     word = ""
-    for place, letter in enumerate(text):
+    for index, letter in enumerate(text):
         zone = letter == "/" and "|" not in word and word.strip()[:1].isalpha()
         if letter in "&/!()" and not zone:
             tokens += [word, letter] if word.strip() else [letter]
             word = ""
         else:
-            word += text[place]
+            word += text[index]
     return [*tokens, word] if word.strip() else tokens
 
 
@@ -177,11 +177,11 @@ def _parse_recurrence(text: str) -> TimePredicate:
     elif not parts[0]:
         parts.pop(0)
     parts += [""] * (11 - len(parts))
-    given, end = _parse_datetime(parts[0], zone), _parse_datetime(parts[1], zone)
-    start = given or _DEFAULT_DTSTART.replace(tzinfo=zone)
+    parsed_start, end = _parse_datetime(parts[0], zone), _parse_datetime(parts[1], zone)
+    start = parsed_start or _DEFAULT_DTSTART.replace(tzinfo=zone)
     length = _parse_duration(parts[2]) if parts[2] else None
     if not parts[3]:
-        if given is None and parts[2]:
+        if parsed_start is None and parts[2]:
             raise ValueError("it has no dtstart")
         if any(parts[4:]):
             raise ValueError("it has no freq: DAILY, WEEKLY, MONTHLY or YEARLY")
@@ -192,8 +192,8 @@ def _parse_recurrence(text: str) -> TimePredicate:
     period = _bounding_period(parts[3:])
     begins, ends, days = _PERIOD_BOUNDS[period]
     begin = start
-    is_whole = length >= timedelta(days=days) if length else given is None
-    if is_whole or (given is None and period == DAILY):
+    is_whole = length >= timedelta(days=days) if length else parsed_start is None
+    if is_whole or (parsed_start is None and period == DAILY):
         begin, length = start + begins, timedelta(days=7) if period == WEEKLY else None
     last = _last_start_finder(
         _build_rrule(begin, parts[3:]), begin, _parse_frequency(parts[3]), _parse_interval(parts[5])
@@ -244,7 +244,9 @@ def _last_start_finder(
         if step is not None and moment - start > step:
             near = rule.replace(dtstart=start + ((moment - start) // step - 1) * step)
         begins: list[datetime] = near.between(start, moment, inc=True)
-        due = (each for each in reversed(begins) if (number(each) - number(start)) % interval == 0)
+        due = (
+            begin for begin in reversed(begins) if (number(begin) - number(start)) % interval == 0
+        )
         return next(due, None)
 
     return last
@@ -264,7 +266,7 @@ def _build_rrule(start: datetime, parts: list[str]) -> rrule:
         chosen,
         dtstart=start,
         until=_parse_datetime(until, start.tzinfo),
-        byweekday=[_parse_weekday(each, period_name) for each in byday.split(",")]
+        byweekday=[_parse_weekday(part, period_name) for part in byday.split(",")]
         if byday
         else None,
         bymonthday=_parse_int_list(bymonthday),
@@ -281,16 +283,16 @@ def _parse_interval(text: str) -> int:
 
 
 def _parse_int_list(text: str) -> list[int] | None:
-    return [int(each) for each in text.split(",")] if text else None
+    return [int(part) for part in text.split(",")] if text else None
 
 
 def _parse_weekday(text: str, period_name: str) -> weekday:
-    found = _BYDAY_PATTERN.fullmatch(text.strip().upper())
-    if found is None or found[2] not in WEEKDAY_NUMBERS:
+    match = _BYDAY_PATTERN.fullmatch(text.strip().upper())
+    if match is None or match[2] not in WEEKDAY_NUMBERS:
         raise ValueError(f"{text!r} is not a day of the week: use MO, TU, ... or 1MO, -1FR")
-    if abs(int(found[1] or 0)) > _MAX_WEEKDAY_OCCURRENCES[period_name]:
-        raise ValueError(f"no {period_name} has a {found[0]}")
-    return weekday(WEEKDAY_NUMBERS[found[2]], int(found[1]) if found[1] else None)
+    if abs(int(match[1] or 0)) > _MAX_WEEKDAY_OCCURRENCES[period_name]:
+        raise ValueError(f"no {period_name} has a {match[0]}")
+    return weekday(WEEKDAY_NUMBERS[match[2]], int(match[1]) if match[1] else None)
 
 
 def _parse_time_zone(name: str) -> tzinfo:
@@ -313,8 +315,8 @@ def _parse_datetime(text: str, zone: tzinfo | None) -> datetime | None:
 
 
 def _parse_duration(text: str) -> timedelta:
-    found = _DURATION_PATTERN.fullmatch(text)
-    if found is None or not any(found.groups()):
+    match = _DURATION_PATTERN.fullmatch(text)
+    if match is None or not any(match.groups()):
         raise ValueError(f"{text!r} is not a valid duration: write P1DT2H30M or 8H")
-    weeks, days, hours, minutes, seconds = (int(each or 0) for each in found.groups())
+    weeks, days, hours, minutes, seconds = (int(group or 0) for group in match.groups())
     return timedelta(weeks=weeks, days=days, hours=hours, minutes=minutes, seconds=seconds)

@@ -93,14 +93,14 @@ class ConfigRevisionBoard:
             self._commit(self._header_u32s[_OFFERED_REVISION_INDEX])
         self._header_u32s[_DECIDED_REVISION_INDEX] = self._header_u32s[_OFFERED_REVISION_INDEX]
 
-    def _commit(self, number: int) -> None:
-        self._header_u32s[_COMMITTED_REVISION_INDEX] = number
-        self.set_active_revision(SUPERVISOR_ROW, number)
+    def _commit(self, revision_number: int) -> None:
+        self._header_u32s[_COMMITTED_REVISION_INDEX] = revision_number
+        self.set_active_revision(SUPERVISOR_ROW, revision_number)
 
     def get_vote(self, row: int) -> bool | None:
         """Return whether a process can apply the offered revision, or None if it has not voted."""
-        number, ready = divmod(self._header_u32s[_FIRST_VOTE_INDEX + row], 2)
-        return bool(ready) if number == self.offered_revision_number else None
+        revision_number, ready = divmod(self._header_u32s[_FIRST_VOTE_INDEX + row], 2)
+        return bool(ready) if revision_number == self.offered_revision_number else None
 
     # -- every process -----------------------------------------------------------------------------
 
@@ -132,13 +132,14 @@ class ConfigRevisionBoard:
         """Return the number of the revision that the process in `row` is running."""
         return self._header_u32s[_FIRST_ACTIVE_REVISION_INDEX + row]
 
-    def set_active_revision(self, row: int, number: int) -> None:
-        """Record that the process in `row` is running revision `number`."""
-        self._header_u32s[_FIRST_ACTIVE_REVISION_INDEX + row] = number
+    def set_active_revision(self, row: int, revision_number: int) -> None:
+        """Record that the process in `row` is running revision `revision_number`."""
+        self._header_u32s[_FIRST_ACTIVE_REVISION_INDEX + row] = revision_number
 
-    def cast_vote(self, row: int, number: int, ready: bool) -> None:
+    def cast_vote(self, row: int, revision_number: int, ready: bool) -> None:
         """Report to the supervisor whether a process can apply a new configuration revision.
 
-        `row` is the process's row in the process table, and `number` identifies the revision.
+        `row` is the process's row in the process table, and `revision_number` identifies the
+        revision.
         """
-        self._header_u32s[_FIRST_VOTE_INDEX + row] = 2 * number + ready
+        self._header_u32s[_FIRST_VOTE_INDEX + row] = 2 * revision_number + ready

@@ -48,8 +48,8 @@ def subscriber_cache_keys(config: Config, user: str, realm: str) -> list[bytes]:
         realms |= dict.fromkeys(config.node.domains)
     domains = dict.fromkeys([*realms, *config.node.domains])
     return [
-        subscriber_cache_key(user.encode(), each.encode(), domain.encode(), full_name.encode())
-        for each in realms
+        subscriber_cache_key(user.encode(), item.encode(), domain.encode(), full_name.encode())
+        for item in realms
         for domain in domains
         for full_name in ("", f"{user}@{domain}")
     ]
@@ -116,5 +116,5 @@ def _request_reload(child: ChildProcessContext, table: str) -> None:
     if table in LIST_IDS:
         worker = child.tables.shards.owning_worker(0)  # any active worker will do
         send_internal_message(child, worker, InternalMessage.RELOAD_LIST, bytes((LIST_IDS[table],)))
-    elif any(each.table == DR_GATEWAYS_TABLE for each in child.config.gateways.values()):
+    elif any(gateway.table == DR_GATEWAYS_TABLE for gateway in child.config.gateways.values()):
         storage_mailbox(child).put(encode_storage_query(StorageQuery(QueryKind.GATEWAYS, 0, 0, [])))

@@ -172,7 +172,7 @@ class CertificateKeyPair:
                 )
                 continue
             for first in chain:
-                others = (each for each in chain if each is not first)
+                others = (item for item in chain if item is not first)
                 pair = cls(certificate, (first, *others), _encode_pem(label, data))
                 try:
                     pair.load_into_context(_permissive_context(ssl.PROTOCOL_TLS_SERVER))
@@ -184,7 +184,7 @@ class CertificateKeyPair:
 
     def load_into_context(self, context: ssl.SSLContext) -> None:
         """Load the certificate chain and key into an SSL context."""
-        chain = b"".join(_encode_pem("CERTIFICATE", each) for each in self.chain)
+        chain = b"".join(_encode_pem("CERTIFICATE", item) for item in self.chain)
         with _as_file(chain) as certificate, _as_file(self.private_key_pem) as key:
             try:
                 context.load_cert_chain(certificate, key)
@@ -193,9 +193,9 @@ class CertificateKeyPair:
 
     def with_sorted_chain(self, issuer: Any) -> CertificateKeyPair:
         """Return a copy with each certificate before its issuer, as old phones require."""
-        left = {each: _subject_and_issuer(each) for each in self.chain[1:]}
+        left = {item: _subject_and_issuer(item) for item in self.chain[1:]}
         chain = [self.chain[0]]
-        while found := next((each for each, names in left.items() if names[0] == issuer), None):
+        while found := next((item for item, names in left.items() if names[0] == issuer), None):
             chain.append(found)
             issuer = left.pop(found)[1]
         return replace(self, chain=(*chain, *left))
@@ -206,8 +206,8 @@ def _subject_and_issuer(authority: bytes) -> tuple[Any, Any]:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     with suppress(ssl.SSLError):
         context.load_verify_locations(cadata=authority)
-    said: dict[str, Any] = next(iter(context.get_ca_certs()), {})
-    return said.get("subject"), said.get("issuer")
+    details: dict[str, Any] = next(iter(context.get_ca_certs()), {})
+    return details.get("subject"), details.get("issuer")
 
 
 def _permissive_context(protocol: int) -> ssl.SSLContext:
@@ -262,21 +262,25 @@ def _inspect_certificate(pair: CertificateKeyPair) -> CertificateInfo:
         shown = handshake_in_memory(server, client)
     except ssl.SSLError as error:
         raise CertificateError(f"{pair.path} {_describe_ssl_error(error)}.") from None
-    said: dict[str, Any] = shown.getpeercert() or {}
-    names = [value for kind, value in said.get("subjectAltName", ()) if kind == "DNS"]
+    details: dict[str, Any] = shown.getpeercert() or {}
+    names = [value for kind, value in details.get("subjectAltName", ()) if kind == "DNS"]
     if not names:
-        subject = (pair for part in said.get("subject", ()) for pair in part)
+        subject = (pair for part in details.get("subject", ()) for pair in part)
         names = [value for kind, value in subject if kind == "commonName"]
     cipher = shown.cipher()
     is_rsa = cipher is not None and "ECDSA" not in cipher[0]
-    begins_at, ends_at = (ssl.cert_time_to_seconds(said[key]) for key in ("notBefore", "notAfter"))
-    return CertificateInfo(tuple(map(str.lower, names)), begins_at, ends_at, is_rsa, said["issuer"])
+    begins_at, ends_at = (
+        ssl.cert_time_to_seconds(details[key]) for key in ("notBefore", "notAfter")
+    )
+    return CertificateInfo(
+        tuple(map(str.lower, names)), begins_at, ends_at, is_rsa, details["issuer"]
+    )
 
 
 def handshake_in_memory(server: ssl.SSLContext, client: ssl.SSLContext) -> ssl.SSLObject:
     """Run a TLS handshake between two contexts in memory and return the client end."""
-    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
-    ends = [client.wrap_bio(back, there), server.wrap_bio(there, back, server_side=True)]
+    to_server, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    ends = [client.wrap_bio(back, to_server), server.wrap_bio(to_server, back, server_side=True)]
     waiting = list(ends)
     while waiting:
         for end in list(waiting):
@@ -293,16 +297,16 @@ class TlsContexts:
 
     def __init__(self, settings: TlsSettings) -> None:
         pairs = [
-            CertificateKeyPair.from_files(each.certificate, each.key)
-            for each in settings.certificate_pairs
+            CertificateKeyPair.from_files(certificate_pair.certificate, certificate_pair.key)
+            for certificate_pair in settings.certificate_pairs
         ]
         self.infos = [_inspect_certificate(pair) for pair in pairs]
         issuers = (facts.issuer for facts in self.infos)
         self.pairs = list(map(CertificateKeyPair.with_sorted_chain, pairs, issuers))
         self.server = None
         if self.pairs:
-            usual = self._pairs_for_names(*self.infos[0].host_names) or self.pairs[:1]
-            self.server = self._server_context(settings, usual)
+            default_pairs = self._pairs_for_names(*self.infos[0].host_names) or self.pairs[:1]
+            self.server = self._server_context(settings, default_pairs)
         names = dict.fromkeys(name for facts in self.infos for name in facts.host_names)
         self.contexts_by_host_name = {
             name: self._server_context(settings, self._pairs_for_names(name)) for name in names
@@ -338,9 +342,9 @@ class TlsContexts:
         """Select the certificate for the SNI name. Without a match, the first one is kept."""
         if name is None:
             return
-        wanted = name.lower()
-        found = self.contexts_by_host_name.get(wanted) or self.contexts_by_host_name.get(
-            "*." + wanted.partition(".")[2]
+        lower_name = name.lower()
+        found = self.contexts_by_host_name.get(lower_name) or self.contexts_by_host_name.get(
+            "*." + lower_name.partition(".")[2]
         )
         if found is not None:
             connection.context = found

@@ -44,7 +44,7 @@ def parse_cluster_url(value: object) -> Endpoint:
     if isinstance(value, Endpoint):
         return value
     text = value if isinstance(value, str) else ""
-    scheme = next((each for each in _CLUSTER_URL_SCHEMES if text.startswith(each)), None)
+    scheme = next((item for item in _CLUSTER_URL_SCHEMES if text.startswith(item)), None)
     if scheme is None:
         raise ValueError(f"is not a valid node URL: {CLUSTER_URL_HINT}")
     endpoint = parse_endpoint(text.removeprefix(scheme).removeprefix("//"), CLUSTER_PORT)
@@ -332,12 +332,12 @@ class ClusterSettings(ClusterMembershipSettings):
     @property
     def cluster_ids(self) -> tuple[int, ...]:
         """The ids of all clusters that this node is a member of."""
-        return tuple(each.id for each in self.clusters)
+        return tuple(cluster.id for cluster in self.clusters)
 
     @property
     def sharing_tag_names(self) -> tuple[str, ...]:
         """The sharing tag names of all clusters. Names are unique across clusters."""
-        return tuple(name for each in self.clusters for name in each.tags)
+        return tuple(name for cluster in self.clusters for name in cluster.tags)
 
 
 # -- Secret key file -------------------------------------------------------------------------------

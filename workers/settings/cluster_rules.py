@@ -28,8 +28,8 @@ def clusters_sharing_profile_counts(config: Config) -> list[int]:
     Clusters that replicate the dialogs themselves are excluded, because each node counts those
     locally.
     """
-    contents = {each.id: config.replicated_contents(each) for each in config.cluster.clusters}
-    return [n for n, each in contents.items() if PROFILES in each and DIALOGS not in each]
+    contents = {item.id: config.replicated_contents(item) for item in config.cluster.clusters}
+    return [n for n, item in contents.items() if PROFILES in item and DIALOGS not in item]
 
 
 def gateway_quota_cluster_id(config: Config) -> int:
@@ -38,7 +38,7 @@ def gateway_quota_cluster_id(config: Config) -> int:
     A cluster that spans several sites is preferred.
     """
     clusters = config.cluster.clusters
-    sharing = [each.id for each in clusters if DIALOGS in config.replicated_contents(each)]
+    sharing = [cluster.id for cluster in clusters if DIALOGS in config.replicated_contents(cluster)]
     return min(clusters_sharing_profile_counts(config) or sharing, default=0)
 
 
@@ -47,10 +47,10 @@ def _max_record_lifetime_s(config: Config, contents: frozenset[str]) -> int:
 
     For that long, a stale copy could bring a removed record back.
     """
-    lives = [config.max_registration_seconds]
+    lifetimes = [config.max_registration_seconds]
     if DIALOGS in contents:
-        lives.append(config.dialog.default_timeout)
-    return max(lives)
+        lifetimes.append(config.dialog.default_timeout)
+    return max(lifetimes)
 
 
 def build_cluster_protocol_settings(
@@ -58,7 +58,7 @@ def build_cluster_protocol_settings(
 ) -> ClusterProtocolSettings:
     """Build the runtime settings of one cluster. The store supplies the list of tables."""
     cluster = config.cluster
-    pace = ClusterTimers(
+    cluster_timers = ClusterTimers(
         heartbeat_ms=cluster.beat_ms,
         failure_timeout_ms=cluster.silence_ms,
         seed_wait_ms=cluster.seed_fallback_interval * 1_000,
@@ -71,7 +71,7 @@ def build_cluster_protocol_settings(
         cluster=member.id,
         seed=member.seed,
         tags=tuple(member.tags),
-        timers=pace,
+        timers=cluster_timers,
         rerouting=cluster.enable_rerouting,
         max_lead_ms=cluster.max_clock_lead_seconds * 1_000,
     )
@@ -129,7 +129,7 @@ def _check_node(config: Config) -> Iterator[SettingProblem]:
             ("cluster", "silence_ms"),
             f"[cluster] silence_ms must be at least three times beat_ms, {3 * cluster.beat_ms}",
         )
-    if cluster.from_database and any(each.peers for each in cluster.clusters):
+    if cluster.from_database and any(item.peers for item in cluster.clusters):
         where = ("cluster", "peers")
         yield where, "[cluster] has both peers and from_database: use only one of them"
 
@@ -157,7 +157,7 @@ def _check_keys(cluster: ClusterSettings) -> Iterator[SettingProblem]:
             read_cluster_secret_key(cluster.key_file)
         except ConfigError as error:
             yield ("cluster", "key_file"), f"[cluster] key_file {error.errors[0]}"
-    known = {node for each in cluster.clusters for node in each.peers}
+    known = {node for item in cluster.clusters for node in item.peers}
     if missing := sorted(known - set(cluster.peer_keys)):
         nodes = ", ".join(map(str, missing))
         yield ("cluster", "peer_keys"), f"[cluster] peer_keys lacks the public key of node {nodes}"

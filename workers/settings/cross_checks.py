@@ -18,21 +18,21 @@ SettingProblem = tuple[tuple[str, ...], str]
 
 def find_cross_setting_errors(config: Config) -> Iterator[SettingProblem]:
     """Yield the configuration errors that only show when several settings are compared."""
-    for look in (
+    for setting in (
         cluster_rules.find_cluster_config_errors,
         _check_gateways,
         _check_push,
         _check_sql_requirements,
         _check_tls,
     ):
-        yield from look(config)
+        yield from setting(config)
     yield from stir_errors(config.stir)
 
 
 def _check_gateways(config: Config) -> Iterator[SettingProblem]:
     """Yield the errors in the `[gateways]` sections."""
     known: dict[str, tuple[str, GatewaySettings]] = {}
-    listeners = {str(each) for each in config.listen.udp}
+    listeners = {str(endpoint) for endpoint in config.listen.udp}
     where: tuple[str, ...]
     described = {name for members in config.gateways.values() for name in members.members}
     count = len(described) + len(config.media.rtpengine)
@@ -55,8 +55,10 @@ def _check_gateways(config: Config) -> Iterator[SettingProblem]:
             if member.listener is not None and str(member.listener) not in listeners:
                 yield where, f"{title} has a listener that is not in [listen] udp"
             other, same = known.setdefault(name, (group, member))
-            alike = member.model_copy(update={"weight": same.weight, "priority": same.priority})
-            if alike != same:
+            normalized = member.model_copy(
+                update={"weight": same.weight, "priority": same.priority}
+            )
+            if normalized != same:
                 yield where, f"{title} differs from the gateway {name} in [gateways.{other}]"
 
 
@@ -98,9 +100,9 @@ def _check_sql_requirements(config: Config) -> Iterator[SettingProblem]:
         needs = "needs a database in [storage] urls"
     else:
         return
-    for place, is_set in wanted.items():
+    for setting, is_set in wanted.items():
         if is_set:
-            yield place, f"[{'.'.join(place[:-1])}] {place[-1]} {needs}"
+            yield setting, f"[{'.'.join(setting[:-1])}] {setting[-1]} {needs}"
 
 
 def _check_tls(config: Config) -> Iterator[SettingProblem]:

@@ -64,17 +64,21 @@ def parse_database_url(value: str, folder: Path) -> str:
             ' or "redis://host"'
         )
     driver = DRIVERS[parts.scheme]
-    login = USERINFO_PATTERN.match(url, len(parts.scheme))
-    place = _split_url(f"//{url[login.end() :]}") if login else parts
-    if "@" in place.netloc:  # the log would show the rest of the password as the host
+    credentials = USERINFO_PATTERN.match(url, len(parts.scheme))
+    host_parts = _split_url(f"//{url[credentials.end() :]}") if credentials else parts
+    if "@" in host_parts.netloc:  # the log would show the rest of the password as the host
         raise ValueError("has an @ in its password: write %40")
-    if not place.hostname or not _has_valid_port(place) or not unquote(place.path).strip("/"):
+    if (
+        not host_parts.hostname
+        or not _has_valid_port(host_parts)
+        or not unquote(host_parts.path).strip("/")
+    ):
         shown = f"{driver.sqlalchemy_name.partition('+')[0]}://user:password@host/opensips"
         raise ValueError(f'must name a host and a database: "{shown}"')
     _require_driver(driver)
-    start = login.end() if login else len(parts.scheme)
+    start = credentials.end() if credentials else len(parts.scheme)
     location = MYSQL_FILE_OPTION.sub(
-        lambda found: f"{found[1]}={quote(os.path.normpath(folder / unquote(found[2])))}",
+        lambda match: f"{match[1]}={quote(os.path.normpath(folder / unquote(match[2])))}",
         url[start:],
     )
     return driver.sqlalchemy_name + url[len(parts.scheme) : start] + location
@@ -90,28 +94,30 @@ def _parse_postgresql_url(url: str, folder: Path) -> str:
 
     SQLAlchemy accepts several hosts and socket directories only as `host` and `port` options.
     """
-    login = USERINFO_PATTERN.match(url)
-    if login and OPTION_WITH_AT_SIGN.fullmatch(login[0]):
-        login = None
-    prefix = login[0] if login else "://"
+    credentials = USERINFO_PATTERN.match(url)
+    if credentials and OPTION_WITH_AT_SIGN.fullmatch(credentials[0]):
+        credentials = None
+    prefix = credentials[0] if credentials else "://"
     location, _, query = url.removeprefix(prefix).partition("?")
     authority, _, database = location.partition("/")
     if "@" in authority:  # the log would show the rest of the password as the host
         raise ValueError("has an @ in its password: write %40")
     hosts, ports = zip(*map(_parse_postgresql_host, authority.split(",")), strict=True)
-    options = [_parse_postgresql_option(each, folder) for each in query.split("&") if each]
-    given = dict(options)
-    if len(hosts) > 1 or hosts[0][:1] in ("", "/", "@") or "host" in given:
+    options = [_parse_postgresql_option(item, folder) for item in query.split("&") if item]
+    option_values = dict(options)
+    if len(hosts) > 1 or hosts[0][:1] in ("", "/", "@") or "host" in option_values:
         authority = ""
-        if "host" not in given and any(hosts):
-            options.append(("host", given.setdefault("host", ",".join(hosts))))
+        if "host" not in option_values and any(hosts):
+            options.append(("host", option_values.setdefault("host", ",".join(hosts))))
         has_own_ports = sum(name == "host" for name, _ in options) > 1
-        port = given.get("port", ",".join(ports) if any(ports) and not has_own_ports else "")
+        port = option_values.get(
+            "port", ",".join(ports) if any(ports) and not has_own_ports else ""
+        )
         if port:
-            count = given.get("host", "").count(",") + 1
+            count = option_values.get("host", "").count(",") + 1
             if port.count(",") + 1 not in (1, count) or not re.fullmatch(r"[\d,]+", port):
                 raise ValueError("must have one port for all hosts, or one for each host")
-            options = [each for each in options if each[0] != "port"]
+            options = [item for item in options if item[0] != "port"]
             options.append(("port", port if "," in port else ",".join([port] * count)))
     _require_driver(_POSTGRESQL)
     query = urlencode(options, safe="/,", quote_via=quote)
@@ -122,10 +128,10 @@ def _parse_postgresql_url(url: str, folder: Path) -> str:
 
 def _parse_postgresql_host(text: str) -> tuple[str, str]:
     """Split one item of a URL's host list into host and port, either of which may be empty."""
-    found = POSTGRESQL_HOST_PATTERN.fullmatch(text)
-    if found is None or (found[3] and not 0 < int(found[3]) < 1 << 16):
+    match = POSTGRESQL_HOST_PATTERN.fullmatch(text)
+    if match is None or (match[3] and not 0 < int(match[3]) < 1 << 16):
         raise ValueError('has an invalid host or port: "postgresql://user:password@host:5432/name"')
-    return unquote(found[1] or found[2]), found[3] or ""
+    return unquote(match[1] or match[2]), match[3] or ""
 
 
 def _parse_postgresql_option(text: str, folder: Path) -> tuple[str, str]:

@@ -32,9 +32,9 @@ def load_config(path: Path) -> Config:
 
 def _validate_config(path: Path, text: str, data: dict[str, Any]) -> Config:
     lines = find_key_lines(text)
-    mistakes: list[tuple[int, str]] = []
+    messages: list[tuple[int, str]] = []
     if "path" in data:
-        mistakes.append((line_of_key(lines, ("path",)) or 1, "unknown setting path"))
+        messages.append((line_of_key(lines, ("path",)) or 1, "unknown setting path"))
     data.setdefault("node", {})
     if isinstance(data["node"], dict):
         data["node"].setdefault("runtime_dir", DEFAULT_RUNTIME_DIR)
@@ -44,21 +44,21 @@ def _validate_config(path: Path, text: str, data: dict[str, Any]) -> Config:
     except ValidationError as failure:
         for error in _drop_follow_up_errors(failure.errors()):
             where = tuple(str(part) for part in error["loc"])
-            mistakes.append((_error_line(text, lines, where, error), _format_error(error)))
+            messages.append((_error_line(text, lines, where, error), _format_error(error)))
     else:
-        mistakes += [
+        messages += [
             (line_of_key(lines, where) or 1, words)
             for where, words in find_cross_setting_errors(config)
         ]
-    if mistakes:
-        raise ConfigError([f"{path}:{line}: {words}." for line, words in sorted(mistakes)])
+    if messages:
+        raise ConfigError([f"{path}:{line}: {words}." for line, words in sorted(messages)])
     return config
 
 
 def _drop_follow_up_errors(errors: list[ErrorDetails]) -> list[ErrorDetails]:
     """Drop "list too short" errors that only result from invalid entries in that list."""
-    places = {error["loc"][:-1] for error in errors}
-    return [each for each in errors if each["type"] != "too_short" or each["loc"] not in places]
+    parents = {error["loc"][:-1] for error in errors}
+    return [item for item in errors if item["type"] != "too_short" or item["loc"] not in parents]
 
 
 def _error_line(
@@ -140,9 +140,9 @@ def _unknown_key_message(name: str, loc: tuple[int | str, ...], value: object) -
         model = model if field is None else _section_class(field.annotation)
     known = list(getattr(model, "model_fields", {}))
     near = get_close_matches(last, known, 1)
-    names = ", ".join(each if sections else f"[{each}]" for each in near or known)
-    what = "setting" if sections else "section"
-    return f"unknown {what} {name}" + (
+    names = ", ".join(item if sections else f"[{item}]" for item in near or known)
+    noun = "setting" if sections else "section"
+    return f"unknown {noun} {name}" + (
         names and f": {'perhaps you mean' if near else 'valid names are'} {names}"
     )
 
@@ -174,5 +174,5 @@ def _format_value(value: object) -> str:
     if isinstance(value, bool):
         return str(value).lower()
     text = json.dumps(value, ensure_ascii=False, default=str)
-    text = "".join(each if each.isprintable() else f"\\u{ord(each):04x}" for each in text)
+    text = "".join(item if item.isprintable() else f"\\u{ord(item):04x}" for item in text)
     return text if len(text) <= 80 else f"{text[:77]}..."

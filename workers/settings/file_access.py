@@ -33,23 +33,23 @@ def unreadable_file_warnings(config: Config) -> list[str]:
     authorities = (config.tls.client_ca, config.tls.server_ca)
     keys = (config.push.apple_key, config.push.google_account, config.cluster.key_file)
     stir = (config.stir.key, config.stir.authorities, config.stir.revoked)
-    more = [file for file in (*authorities, *keys, *stir) if file]
+    paths = [file for file in (*authorities, *keys, *stir) if file]
     try:
         user = pwd.getpwuid(folder.stat().st_uid)
     except KeyError:  # a container's user, or a deleted one
         return []
     return [
         f"{file} cannot be read by {user.pw_name}, the owner of {folder}"
-        for file in _files_unreadable_by([config.path, config.routing.script, *pairs, *more], user)
+        for file in _files_unreadable_by([config.path, config.routing.script, *pairs, *paths], user)
     ]
 
 
 def missing_hold_music_warnings(config: Config) -> Iterator[str]:
     """Yield a warning if the music-on-hold file of a local media relay does not exist."""
     engines = [
-        each.rpartition(RELAY_SET_SEPARATOR)[2].partition("=")[0] for each in config.media.rtpengine
+        item.rpartition(RELAY_SET_SEPARATOR)[2].partition("=")[0] for item in config.media.rtpengine
     ]
-    is_here = any(ip_address(parse_endpoint(each).host).is_loopback for each in engines)
+    is_here = any(ip_address(parse_endpoint(item).host).is_loopback for item in engines)
     if config.media.music and is_here:
         try:
             os.stat(config.media.music)

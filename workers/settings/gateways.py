@@ -73,7 +73,7 @@ def _validate_user(value: str) -> str:
 
 
 def _validate_sources(networks: tuple[Network, ...]) -> tuple[Network, ...]:
-    if any(each.prefixlen == 0 for each in networks):
+    if any(network.prefixlen == 0 for network in networks):
         raise ValueError("would trust every address as this gateway: list only its own networks")
     return networks
 

@@ -83,7 +83,7 @@ class RatelimitSettings(Section):
             )
         if window_ms // self.slot_period > bounds.MAX_PIPE_SLOTS:
             raise ValueError(f"needs at most {bounds.MAX_PIPE_SLOTS} slot_periods in a window_size")
-        if len({each.name for each in self.pipes}) != len(self.pipes):
+        if len({pipe.name for pipe in self.pipes}) != len(self.pipes):
             raise ValueError("pipes lists a pipe twice")
         if len(self.pipes) > self.capacity:
             raise ValueError("declares more pipes than its capacity")

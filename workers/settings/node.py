@@ -111,7 +111,7 @@ class ListenSettings(Section):
     def hosts(self) -> list[str]:
         """The distinct local IP addresses of all listeners."""
         endpoints = chain.from_iterable(self.by_transport.values())
-        return list(dict.fromkeys(each.host for each in endpoints))
+        return list(dict.fromkeys(endpoint.host for endpoint in endpoints))
 
     @model_validator(mode="after")
     def _check_no_duplicates(self) -> Self:
@@ -120,7 +120,7 @@ class ListenSettings(Section):
         streams = [*self.tcp, *self.tls, *self.ws, *self.wss]
         if len(set(streams)) != len(streams):
             raise ValueError("tcp, tls, ws and wss list an address twice")
-        known = [each.advertised or each for each in self.udp]
+        known = [endpoint.advertised or endpoint for endpoint in self.udp]
         if len(set(known)) != len(known):
             raise ValueError("udp has two listeners with the same advertised address")
         return self

@@ -77,7 +77,7 @@ class RoutingScript:
         if self.handlers is not None:
             return self.handlers.periodic_jobs
         functions = filter(inspect.isfunction, self.namespace.values())
-        return [each for each in functions if hasattr(each, "every")]
+        return [function for function in functions if hasattr(function, "every")]
 
     @property
     def may_rewrite_from_header(self) -> bool:
@@ -107,9 +107,9 @@ class RoutingScript:
         if not inspect.isfunction(test):
             return
         try:
-            if inspect.iscoroutine(begun := test()):
-                with closing(begun), suppress(StopIteration):
-                    begun.send(None)
+            if inspect.iscoroutine(result := test()):
+                with closing(result), suppress(StopIteration):
+                    result.send(None)
                     raise RuntimeError(
                         "it awaits something that cannot complete during the self-test"
                     )
@@ -179,7 +179,7 @@ def run_script(
         sys.modules.pop(module.__name__, None)
     used_names = collect_used_names(whole, namespace)
     modules = (namespace, *find_local_modules(namespace).values())
-    registrations = [each for names in modules for each in _registered_handlers(names)]
+    registrations = [handler for names in modules for handler in _registered_handlers(names)]
     if registrations:
         script = _decorated_script(path, namespace, used_names, registrations)
     else:
@@ -208,7 +208,7 @@ def _decorated_script(
     """Return a script whose handlers were registered with the decorators of `sipherd`."""
     from proxy.api.public.handlers import POLICY, Handlers
 
-    registered = [each.function for each in registrations]
+    registered = [registration.function for registration in registrations]
     for name, value in namespace.items():
         is_first_api = name in ("on_request", "on_reply", "find_password") or (
             inspect.isfunction(value) and hasattr(value, "every")
@@ -249,7 +249,10 @@ def _script_with_named_handlers(
             ]
         )
     annotations = map(str, handler.__annotations__.values())
-    if any("sipherd.Request" in each or "public.request.Request" in each for each in annotations):
+    if any(
+        "sipherd.Request" in annotation or "public.request.Request" in annotation
+        for annotation in annotations
+    ):
         raise _undecorated_handler_error(path, "on_request", handler)  # it would get bytes
     on_reply = namespace.get("on_reply")
     if on_reply is not None and not inspect.isfunction(on_reply):

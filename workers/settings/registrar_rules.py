@@ -24,11 +24,11 @@ def configured_domains(child: ChildProcessContext) -> tuple[bytes, ...]:
 
 def advertised_addresses(child: ChildProcessContext) -> list[Address]:
     """Return the advertised address of each listener: UDP first, then stream transports."""
-    known = {(each.host, each.port): each.advertised or each for each in child.config.listen.udp}
+    known = {(item.host, item.port): item.advertised or item for item in child.config.listen.udp}
     found = []
     for listener in child.listeners:
-        own = Endpoint(listener.host.decode(), listener.port)
-        shown = known.get((own.host, own.port), own)
+        endpoint = Endpoint(listener.host.decode(), listener.port)
+        shown = known.get((endpoint.host, endpoint.port), endpoint)
         found.append(Address.parse(shown.host.encode(), shown.port))
     if child.stream_tables is not None:
         found += [listener.advertised_address for listener in child.stream_tables.listeners]
@@ -40,7 +40,7 @@ def local_host_names(child: ChildProcessContext) -> list[bytes]:
 
     These are the system's host name and the hosts(5) names of the listening addresses.
     """
-    addresses = {each.host for each in (*child.listeners, *advertised_addresses(child))}
+    addresses = {address.host for address in (*child.listeners, *advertised_addresses(child))}
     names = [socket.gethostname().lower().encode()]
     names += [
         name for name, at in read_hosts_file(HOSTS_FILE).items() if addresses.intersection(at)
@@ -53,7 +53,7 @@ def build_registrar_rules(child: ChildProcessContext) -> RegistrarRules:
     return RegistrarRules(
         [
             *configured_domains(child),
-            *(one.host for one in (*child.listeners, *advertised_addresses(child))),
+            *(address.host for address in (*child.listeners, *advertised_addresses(child))),
         ],
         hosts=local_host_names(child),
         uniform=random.random,

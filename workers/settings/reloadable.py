@@ -38,7 +38,12 @@ def restart_only_settings(config: Config) -> dict[str, dict[str, Any]]:
     # a reload can replace the authorities, but cannot start or stop the lookups process for them
     if not config.uses_http_client:
         found["stir"]["authorities"] = config.stir.authorities is not None
-    return {**found, TABLES_SECTION: {name: each.capacity for name, each in config.tables.items()}}
+    return {
+        **found,
+        TABLES_SECTION: {
+            name: table_settings.capacity for name, table_settings in config.tables.items()
+        },
+    }
 
 
 def restart_required_errors(old: dict[str, dict[str, Any]], config: Config) -> list[str]:
@@ -96,4 +101,4 @@ def changed_settings(old: Config, new: Config) -> list[tuple[str, str]]:
             found += [(section, name) for name in names if ours.get(name) != theirs.get(name)]
     before, after = old.stir.file_contents, new.stir.file_contents
     rewritten = [("stir", name) for name in after if before.get(name) != after[name]]
-    return found + [each for each in rewritten if each not in found]
+    return found + [item for item in rewritten if item not in found]

@@ -75,7 +75,7 @@ class ResolverSettings(Section):
 
     @model_validator(mode="after")
     def _check_same_port(self) -> Self:
-        if len({each.port for each in self.nameservers}) > 1:
+        if len({nameserver.port for nameserver in self.nameservers}) > 1:
             raise ValueError("nameservers must all listen on the same port")
         return self
 

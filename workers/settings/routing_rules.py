@@ -51,8 +51,8 @@ def build_script_tables(
         config.node.id, worker.clock, lambda: worker.wall_ms, worker.counters
     )
     return {
-        name: ScriptTable(name, files[name], each.seconds, writer)
-        for name, each in config.tables.items()
+        name: ScriptTable(name, files[name], table_settings.seconds, writer)
+        for name, table_settings in config.tables.items()
     }
 
 

@@ -60,7 +60,7 @@ class ScriptAnalysis:
         registrations = () if script.handlers is None else script.handlers.registrations
         # the decorator of each handler, by the file and line at which its definition starts
         self._decorators = {
-            _definition_location(each.function): each.kind for each in registrations
+            _definition_location(item.function): item.kind for item in registrations
         }
         self.request_handlers: list[FunctionNode] = []  # those with @sipherd.on_request
         self.sources = [ParsedSource(path, ast.parse(read_script_source(path)), script.namespace)]
@@ -107,7 +107,7 @@ class ScriptAnalysis:
                     for function in self.enclosing_scopes(node):
                         self._assigned_names.setdefault(function, set()).update(node.names)
                         self._assigned_values.get(function, {}).update(
-                            {each: [] for each in node.names}
+                            {item: [] for item in node.names}
                         )
         self._infer_parameter_types()
 
@@ -119,14 +119,14 @@ class ScriptAnalysis:
                 inside.setdefault(scope, []).append(call)
         waiting = [*self.calls]
         while waiting:
-            if told := self._propagate_types(waiting.pop()):
-                waiting += inside.get(told, ())
+            if has_changed := self._propagate_types(waiting.pop()):
+                waiting += inside.get(has_changed, ())
 
     def _index_node(self, node: ast.AST, source: ParsedSource) -> None:
         if isinstance(node, ast.Call):
             self.calls.append(node)
         elif isinstance(node, FunctionNode):
-            first = min([node.lineno, *(each.lineno for each in node.decorator_list)])
+            first = min([node.lineno, *(item.lineno for item in node.decorator_list)])
             self._functions[str(source.path), first] = node
             is_handler = source is self.sources[0] and node in source.tree.body
             decorator = self._decorators.get((str(source.path), first), "")
@@ -177,19 +177,20 @@ class ScriptAnalysis:
     def enclosing_scopes(self, node: ast.AST) -> Iterator[ast.AST]:
         """Iterate over the functions that enclose a node, innermost first, then the module."""
         scopes = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.Module)
-        return (each for each in self.ancestor_nodes(node) if isinstance(each, scopes))
+        return (item for item in self.ancestor_nodes(node) if isinstance(item, scopes))
 
     def enclosing_function(self, node: ast.AST) -> ast.AST:
         """Return the function that encloses a node, or the module at top level."""
         return next(
-            each for each in self.enclosing_scopes(node) if not isinstance(each, ast.Lambda)
+            scope for scope in self.enclosing_scopes(node) if not isinstance(scope, ast.Lambda)
         )
 
     def defining_scope(self, name: ast.Name) -> ast.AST:
         """Return the function in which a name is local, or the module for a global."""
         *functions, module = self.enclosing_scopes(name)
         return next(
-            (each for each in functions if name.id in self._local_names.get(each, ())), module
+            (function for function in functions if name.id in self._local_names.get(function, ())),
+            module,
         )
 
     def infer_api_class(self, node: ast.expr) -> type | None:
@@ -217,8 +218,8 @@ class ScriptAnalysis:
 
     def _infer_type(self, node: ast.expr) -> type | None:
         if isinstance(node, ast.Name):
-            given = self._assigned_values.get(self.defining_scope(node), {}).get(node.id, [])
-            value = given[0] if len(given) == 1 else None
+            values = self._assigned_values.get(self.defining_scope(node), {}).get(node.id, [])
+            value = values[0] if len(values) == 1 else None
             return self.infer_api_class(node) or (
                 None if value is None else self.infer_expression_type(value)
             )
@@ -285,32 +286,38 @@ class ScriptAnalysis:
 
         Return that function if it gained a new parameter type, otherwise None.
         """
-        given = [(place, self.infer_api_class(each)) for place, each in enumerate(call.args)]
-        named = [(each.arg, self.infer_api_class(each.value)) for each in call.keywords if each.arg]
-        if not any(kind for _, kind in (*given, *named)):
+        positional = [
+            (position, self.infer_api_class(item)) for position, item in enumerate(call.args)
+        ]
+        keywords = [
+            (item.arg, self.infer_api_class(item.value)) for item in call.keywords if item.arg
+        ]
+        if not any(kind for _, kind in (*positional, *keywords)):
             return None
         function = self.resolve_called_function(call)
-        if function is None or any(isinstance(each, ast.Starred) for each in call.args):
+        if function is None or any(isinstance(item, ast.Starred) for item in call.args):
             return None
-        takes = [each.arg for each in function.args.posonlyargs + function.args.args]
+        parameter_names = [item.arg for item in function.args.posonlyargs + function.args.args]
         if self._is_bound(call.func, function):
-            takes = takes[1:]
-        known, news = self.parameter_types[function], False
-        for name, kind in [(takes[at], kind) for at, kind in given if at < len(takes)] + named:
+            parameter_names = parameter_names[1:]
+        known, has_changed = self.parameter_types[function], False
+        for name, kind in [
+            (parameter_names[at], kind) for at, kind in positional if at < len(parameter_names)
+        ] + keywords:
             if kind is not None and name not in known:
-                known[name], news = kind, True
-        return function if news else None
+                known[name], has_changed = kind, True
+        return function if has_changed else None
 
     def _is_bound(self, called: ast.expr, function: FunctionNode) -> bool:
         """Return True if the call passes `self` or `cls` implicitly."""
-        marks = set(map(ast.unparse, function.decorator_list))
+        decorators = set(map(ast.unparse, function.decorator_list))
         is_method = (
-            isinstance(self._parents[function], ast.ClassDef) and "staticmethod" not in marks
+            isinstance(self._parents[function], ast.ClassDef) and "staticmethod" not in decorators
         )
         if not is_method or not isinstance(called, ast.Attribute):
             return False
         is_class = isinstance(self.static_value(called.value), type)
-        return "classmethod" in marks or not is_class or ast.unparse(called.value) == "self"
+        return "classmethod" in decorators or not is_class or ast.unparse(called.value) == "self"
 
 
 def _definition_location(function: Callable[..., object]) -> tuple[str, int]:
@@ -322,13 +329,13 @@ def _public_parameter_types(function: FunctionNode, decorator: str) -> dict[str,
     """Return a function's `sipherd` parameter types, by its decorator or by annotation."""
     arguments = [*function.args.posonlyargs, *function.args.args]
     if decorator:
-        given = zip(arguments, PARAMETERS[decorator].values(), strict=False)
-        return {each.arg: kind for each, kind in given if kind is not str}
+        pairs = zip(arguments, PARAMETERS[decorator].values(), strict=False)
+        return {item.arg: kind for item, kind in pairs if kind is not str}
     found: dict[str, type] = {}
-    for each in (*arguments, *function.args.kwonlyargs):
-        annotation = ast.unparse(each.annotation).strip("'") if each.annotation else ""
+    for item in (*arguments, *function.args.kwonlyargs):
+        annotation = ast.unparse(item.annotation).strip("'") if item.annotation else ""
         if kind := PUBLIC_CLASSES.get(annotation.removeprefix("sipherd.")):
-            found[each.arg] = kind
+            found[item.arg] = kind
     return found
 
 
@@ -342,13 +349,13 @@ def _declared_parameter_types(function: FunctionNode, is_top_level: bool) -> dic
     arguments = [*function.args.posonlyargs, *function.args.args]
     if is_top_level and function.name in HANDLER_PARAMETER_TYPES:
         kinds = HANDLER_PARAMETER_TYPES[function.name]
-        given = zip(arguments, kinds, strict=False)
-        return {each.arg: kind for each, kind in given if kind is not bytes}
+        pairs = zip(arguments, kinds, strict=False)
+        return {item.arg: kind for item, kind in pairs if kind is not bytes}
     if any(map(_is_every_decorator, function.decorator_list)):
-        return {each.arg: Server for each in arguments[:1]}
+        return {item.arg: Server for item in arguments[:1]}
     found: dict[str, type] = {}
-    for each in (*arguments, *function.args.kwonlyargs):
-        name = getattr(each.annotation, "id", getattr(each.annotation, "value", None))
+    for item in (*arguments, *function.args.kwonlyargs):
+        name = getattr(item.annotation, "id", getattr(item.annotation, "value", None))
         if isinstance(name, str) and name in API_CLASSES:
-            found[each.arg] = API_CLASSES[name]
+            found[item.arg] = API_CLASSES[name]
     return found

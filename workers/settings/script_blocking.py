@@ -50,11 +50,11 @@ def blocking_call_warnings(
     package = defining_module_name(called).partition(".")[0].removeprefix("_")
     sleep = f"write `await request.sleep({', '.join(map(ast.unparse, call.args))})`"
     if package == "asyncio" and isinstance(analysis.parent_node(call), ast.Await):
-        how = sleep if name.endswith("sleep") else "await only the request's methods"
-        yield call, f"policies do not run under asyncio, so {name}() never returns: {how}"
+        advice = sleep if name.endswith("sleep") else "await only the request's methods"
+        yield call, f"policies do not run under asyncio, so {name}() never returns: {advice}"
         return
-    how = BLOCKING_CALL_ADVICE.get((package, getattr(called, "__name__", "")), "")
+    advice = BLOCKING_CALL_ADVICE.get((package, getattr(called, "__name__", "")), "")
     if called is time.sleep and [*map(analysis.static_value, call.args)] != [0]:
-        how = sleep
-    if how:
-        yield call, f"{name}() blocks all calls of this worker: {how}"
+        advice = sleep
+    if advice:
+        yield call, f"{name}() blocks all calls of this worker: {advice}"

@@ -86,10 +86,10 @@ def lint_script(
         found += [*_missing_settings(calls, config), *_unknown_tags(script, config, path)]
     if warnings:
         strange = [
-            (calls.source_file_of_node(node).path, node.lineno, what)
-            for node, what in find_lint_warnings(calls)
+            (calls.source_file_of_node(node).path, node.lineno, message)
+            for node, message in find_lint_warnings(calls)
         ]
-        found += [LintError(file, line, f"{what}.") for file, line, what in strange]
+        found += [LintError(file, line, f"{message}.") for file, line, message in strange]
     return _format_errors(found)
 
 
@@ -120,18 +120,22 @@ def _wrong_handler_signatures(script: RoutingScript, path: Path) -> Iterator[Lin
         try:
             inspect.signature(handler).bind(*kinds)
         except TypeError:
-            wanted = HANDLER_PARAMETER_NAMES.get(name) or ", ".join(
+            parameters = HANDLER_PARAMETER_NAMES.get(name) or ", ".join(
                 kind.__name__.lower() for kind in kinds
             )
             yield LintError(
-                path, handler.__code__.co_firstlineno, f"the signature must be {name}({wanted})."
+                path,
+                handler.__code__.co_firstlineno,
+                f"the signature must be {name}({parameters}).",
             )
     for work in script.periodic_tasks:
         try:
             inspect.signature(work).bind(None)
         except TypeError:
-            wanted = f"{work.__name__}(server)"
-            yield LintError(path, work.__code__.co_firstlineno, f"the signature must be {wanted}.")
+            parameters = f"{work.__name__}(server)"
+            yield LintError(
+                path, work.__code__.co_firstlineno, f"the signature must be {parameters}."
+            )
 
 
 def _undefined_names(
@@ -142,8 +146,8 @@ def _undefined_names(
     known = {*namespace, *dir(builtins)}
     known |= {
         str(step.argval)
-        for each in steps.values()
-        for step in each
+        for item in steps.values()
+        for step in item
         if step.opname == "STORE_GLOBAL"
     }
     for code in codes:
@@ -162,20 +166,20 @@ def _undefined_names(
 
 def _unknown_attributes(analysis: ScriptAnalysis) -> Iterator[LintError]:
     nodes = [node for text in analysis.sources for node in ast.walk(text.tree)]
-    attributes = [each for each in nodes if isinstance(each, ast.Attribute)]
+    attributes = [item for item in nodes if isinstance(item, ast.Attribute)]
     # Attributes that the script assigns, or names in a string, may exist.
-    own = {each.attr for each in attributes if _is_assigned(each)}
-    own |= {str(each.value) for each in nodes if isinstance(each, ast.Constant)}
-    for each in attributes:
-        kind = analysis.infer_expression_type(each.value)
-        if kind is None or each.attr in own:
+    own = {item.attr for item in attributes if _is_assigned(item)}
+    own |= {str(item.value) for item in nodes if isinstance(item, ast.Constant)}
+    for item in attributes:
+        kind = analysis.infer_expression_type(item.value)
+        if kind is None or item.attr in own:
             continue
         known = {*dir(kind), *read_class_members(kind)}
-        if each.attr not in known and not issubclass(kind, Enum):
-            is_given = analysis.infer_api_class(each.value) is not None
-            owner = f"a {kind.__name__.lower()}" if is_given else f"`{ast.unparse(each.value)}`"
-            what = f"{owner} has no attribute `{each.attr}`{_did_you_mean(each.attr, known)}."
-            yield LintError(analysis.source_file_of_node(each).path, each.lineno, what)
+        if item.attr not in known and not issubclass(kind, Enum):
+            is_given = analysis.infer_api_class(item.value) is not None
+            owner = f"a {kind.__name__.lower()}" if is_given else f"`{ast.unparse(item.value)}`"
+            message = f"{owner} has no attribute `{item.attr}`{_did_you_mean(item.attr, known)}."
+            yield LintError(analysis.source_file_of_node(item).path, item.lineno, message)
 
 
 def _assigned_properties(analysis: ScriptAnalysis) -> Iterator[LintError]:
@@ -189,8 +193,8 @@ def _assigned_properties(analysis: ScriptAnalysis) -> Iterator[LintError]:
                     if (name := _property_with_setter(node))
                     else ""
                 )
-                what = f"`{ast.unparse(node)}` is read-only{advice}."
-                yield LintError(analysis.source_file_of_node(node).path, node.lineno, what)
+                message = f"`{ast.unparse(node)}` is read-only{advice}."
+                yield LintError(analysis.source_file_of_node(node).path, node.lineno, message)
 
 
 def _property_with_setter(node: ast.Attribute) -> str:
@@ -217,22 +221,26 @@ def _wrong_calls(analysis: ScriptAnalysis) -> Iterator[LintError]:
         signature = member.signature
         is_done = not member.is_awaitable and call.func.attr not in OPTIONAL_AWAIT_METHODS
         if is_done and isinstance(analysis.parent_node(call), ast.Await):
-            what = f"`{call.func.attr}` is not awaitable: remove `await`."
-            yield LintError(analysis.source_file_of_node(call).path, call.lineno, what)
-        names = {each.arg for each in call.keywords}
+            message = f"`{call.func.attr}` is not awaitable: remove `await`."
+            yield LintError(analysis.source_file_of_node(call).path, call.lineno, message)
+        names = {keyword.arg for keyword in call.keywords}
         if None in names or any(map(is_starred_argument, call.args)):
             continue
         try:
             signature.bind(*call.args, **dict.fromkeys(filter(None, names)))
         except TypeError as error:
-            takes = {*signature.parameters}
-            odd = next((name for name in names if name and name not in takes), "")
-            wrong = f"has no parameter `{odd}`{_did_you_mean(odd, takes)}" if odd else f"is {error}"
-            what = f"`{call.func.attr}` {wrong}."
+            parameter_names = {*signature.parameters}
+            odd = next((name for name in names if name and name not in parameter_names), "")
+            wrong = (
+                f"has no parameter `{odd}`{_did_you_mean(odd, parameter_names)}"
+                if odd
+                else f"is {error}"
+            )
+            message = f"`{call.func.attr}` {wrong}."
             yield LintError(
                 analysis.source_file_of_node(call).path,
                 call.lineno,
-                what.replace("is too", "gets too"),
+                message.replace("is too", "gets too"),
             )
 
 
@@ -243,15 +251,15 @@ def _missing_awaits(analysis: ScriptAnalysis) -> Iterator[LintError]:
     """Yield an error for each awaitable that is never awaited."""
     givers = _awaitable_wrappers(analysis)
     for call in analysis.calls:
-        wanted = _awaitable_call_name(analysis, call, givers)
-        if wanted and _is_await_missing(
-            analysis, call, await_optional=wanted in OPTIONAL_AWAIT_METHODS
+        awaitable_name = _awaitable_call_name(analysis, call, givers)
+        if awaitable_name and _is_await_missing(
+            analysis, call, await_optional=awaitable_name in OPTIONAL_AWAIT_METHODS
         ):
             name = ast.unparse(call.func)
             inside = isinstance(analysis.enclosing_function(call), ast.AsyncFunctionDef)
             where = "" if inside else " in an `async def`"
-            what = f"{name}() is never awaited: write `await {name}(...)`{where}."
-            yield LintError(analysis.source_file_of_node(call).path, call.lineno, what)
+            message = f"{name}() is never awaited: write `await {name}(...)`{where}."
+            yield LintError(analysis.source_file_of_node(call).path, call.lineno, message)
 
 
 def _awaitable_wrappers(analysis: ScriptAnalysis) -> set[ast.AST]:
@@ -354,8 +362,10 @@ def _consumes_value(node: ast.AST | None, child: ast.AST) -> bool:
         return node.attr not in COROUTINE_METHODS
     if isinstance(node, ast.Subscript | ast.For | ast.comprehension):
         return child is not getattr(node, "slice", None)
-    looks = ast.Compare | ast.UnaryOp | ast.BinOp | ast.BoolOp | ast.FormattedValue
-    return isinstance(node, looks | ast.If | ast.IfExp | ast.While | ast.Assert | ast.Match)
+    consuming_nodes = ast.Compare | ast.UnaryOp | ast.BinOp | ast.BoolOp | ast.FormattedValue
+    return isinstance(
+        node, consuming_nodes | ast.If | ast.IfExp | ast.While | ast.Assert | ast.Match
+    )
 
 
 # -- Missing configuration ------------------------------------------------------------------------
@@ -364,26 +374,26 @@ def _consumes_value(node: ast.AST | None, child: ast.AST) -> bool:
 def _missing_settings(analysis: ScriptAnalysis, config: Config) -> Iterator[LintError]:
     """Yield an error for each API call that needs something the configuration lacks."""
     nodes = (node for text in analysis.sources for node in ast.walk(text.tree))
-    named = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
+    attributes = {node.attr for node in nodes if isinstance(node, ast.Attribute)}
     for call in analysis.calls:
         if not isinstance(call.func, ast.Attribute) or not _is_server(analysis, call.func.value):
             continue
         name = call.func.attr
-        if name not in CONFIG_CHECKS or any(each.arg is None for each in call.keywords):
+        if name not in CONFIG_CHECKS or any(item.arg is None for item in call.keywords):
             continue
-        if name == "authorize" and "must_authenticate" in named:
+        if name == "authorize" and "must_authenticate" in attributes:
             continue  # the script checks whether [auth] is enabled
         member = analysis.resolve_api_member(call.func)
         if member is None or member.signature is None:  # reported as an unknown attribute
             continue
-        takes = member.signature.parameters
-        given = dict(zip(takes, call.args, strict=False))
-        given |= {str(each.arg): each.value for each in call.keywords}
-        if what := CONFIG_CHECKS[name](
-            {key: analysis.static_value(each) for key, each in given.items()}, config
+        parameters = member.signature.parameters
+        argument_nodes = dict(zip(parameters, call.args, strict=False))
+        argument_nodes |= {str(item.arg): item.value for item in call.keywords}
+        if message := CONFIG_CHECKS[name](
+            {key: analysis.static_value(item) for key, item in argument_nodes.items()}, config
         ):
             yield LintError(
-                analysis.source_file_of_node(call).path, call.lineno, f"{name}(): {what}."
+                analysis.source_file_of_node(call).path, call.lineno, f"{name}(): {message}."
             )
 
 
@@ -410,7 +420,7 @@ def script_config_warnings(script: RoutingScript, path: Path, config: Config) ->
         ast.unparse(call.func).rpartition(".")[2]
         for call in calls.calls
         # with `music`, a media server plays it
-        if all(each.arg != "music" for each in call.keywords)
+        if all(keyword.arg != "music" for keyword in call.keywords)
     }
     media = config.media
     has = {"rtpengine": media.rtpengine or media.table, "music": media.music}
@@ -427,8 +437,8 @@ def _unknown_tags(script: RoutingScript, config: Config, path: Path) -> Iterator
     for work in script.periodic_tasks:
         tag = work.every[1]  # type: ignore[attr-defined]
         if tag and tag not in names and config.cluster.is_clustering_enabled:
-            what = f"every(): [cluster] tags does not list {tag}{_did_you_mean(tag, names)}."
-            yield LintError(path, inspect.unwrap(work).__code__.co_firstlineno, what)
+            message = f"every(): [cluster] tags does not list {tag}{_did_you_mean(tag, names)}."
+            yield LintError(path, inspect.unwrap(work).__code__.co_firstlineno, message)
 
 
 CallArguments = dict[str, object]  # a call's arguments by name; None if not statically known
@@ -445,8 +455,8 @@ def _check_gateway_set(arguments: CallArguments, config: Config) -> str:
     name = _as_str(arguments.get("gateways"))
     tables = {
         title
-        for title, each in config.gateways.items()
-        if each.table not in {"", *SINGLE_SET_TABLES}
+        for title, item in config.gateways.items()
+        if item.table not in {"", *SINGLE_SET_TABLES}
     }
     names = set(config.gateways) - tables
     if not name or name in names or name.rpartition(":")[0] in tables:
@@ -455,7 +465,7 @@ def _check_gateway_set(arguments: CallArguments, config: Config) -> str:
 
 
 def _check_routing_table(arguments: CallArguments, config: Config) -> str:
-    tables = {each.table for each in config.gateways.values()}
+    tables = {gateway.table for gateway in config.gateways.values()}
     return (
         ""
         if DR_GATEWAYS_TABLE in tables
@@ -485,7 +495,7 @@ def _check_profile_value(arguments: CallArguments, config: Config) -> str:
 
 
 def _check_pipe(arguments: CallArguments, config: Config) -> str:
-    name, names = _as_str(arguments.get("name")), {each.name for each in config.ratelimit.pipes}
+    name, names = _as_str(arguments.get("name")), {pipe.name for pipe in config.ratelimit.pipes}
     if not name or name in names or "limit" in arguments:
         return ""
     return (
@@ -576,5 +586,5 @@ CONFIG_CHECKS: Final[dict[str, Callable[[CallArguments, Config], str]]] = {
 
 
 def _did_you_mean(name: str, known: set[str]) -> str:
-    near = get_close_matches(name, sorted(each for each in known if not each.startswith("_")), 1)
+    near = get_close_matches(name, sorted(item for item in known if not item.startswith("_")), 1)
     return f": perhaps you mean {near[0]}" if near else ""

@@ -19,12 +19,12 @@ def collect_used_names(script: CodeType, namespace: dict[str, object]) -> frozen
     """Return all names and attributes used by a script and its local modules' functions."""
     codes = [script]
     for names in find_local_modules(namespace).values():
-        own = [each for each in names.values() if defining_module_name(each) == names["__name__"]]
-        classes = [each for each in own if isinstance(each, type)]
+        own = [item for item in names.values() if defining_module_name(item) == names["__name__"]]
+        classes = [item for item in own if isinstance(item, type)]
         for values in (names, *map(vars, classes)):
             codes += _function_code_objects(values.values())
     return frozenset(
-        name for code in codes for each in walk_code_objects(code) for name in each.co_names
+        name for code in codes for item in walk_code_objects(code) for name in item.co_names
     )
 
 
@@ -51,9 +51,9 @@ def _function_code_objects(values: Iterable[object]) -> Iterator[CodeType]:
 def walk_code_objects(code: CodeType) -> Iterator[CodeType]:
     """Yield a code object and those of all functions and classes nested in it."""
     yield code
-    for each in code.co_consts:
-        if isinstance(each, CodeType):
-            yield from walk_code_objects(each)
+    for co_const in code.co_consts:
+        if isinstance(co_const, CodeType):
+            yield from walk_code_objects(co_const)
 
 
 def find_local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]]:
@@ -72,7 +72,7 @@ def find_local_modules(names: dict[str, object]) -> dict[Path, dict[str, object]
             seen.add(name)
             path = Path(getattr(module, "__file__", None) or "")
             if path.suffix == ".py" and not any(
-                path.is_relative_to(each) for each in LIBRARY_PATHS
+                path.is_relative_to(library_path) for library_path in LIBRARY_PATHS
             ):
                 found[path] = vars(module)
                 left.append(vars(module))

@@ -76,7 +76,7 @@ def _sets_host(analysis: ScriptAnalysis) -> bool:
             case ast.Attribute(attr="uri" | "next_hop", ctx=ast.Store()):
                 return True
             case ast.Call(func=ast.Attribute(attr="change_uri"), keywords=keywords):
-                if any(each.arg == "host" for each in keywords):
+                if any(keyword.arg == "host" for keyword in keywords):
                     return True
     return False
 
@@ -151,12 +151,12 @@ class _RelayPathTracer:
         """Trace alternative blocks and keep the variable values on which they agree."""
         outcomes = [dict(variables) for _ in blocks]
         alive = [
-            each
-            for block, each in zip(blocks, outcomes, strict=True)
-            if self._trace_block(block, each)
+            item
+            for block, item in zip(blocks, outcomes, strict=True)
+            if self._trace_block(block, item)
         ]
-        for name in {name for each in alive for name in each}:
-            variables[name] = _common_value([each.get(name, _UNKNOWN_VALUE) for each in alive])
+        for name in {name for item in alive for name in item}:
+            variables[name] = _common_value([item.get(name, _UNKNOWN_VALUE) for item in alive])
         return bool(alive)
 
     def _evaluate(self, node: ast.expr, variables: Variables) -> object:
@@ -222,8 +222,10 @@ class _RelayPathTracer:
                 self._analysis.infer_api_class(owner) in REQUEST_CLASSES
             ):
                 routing = ("targets", "next_hop", None)
-                named = [each.value for each in call.keywords if each.arg in routing]
-                return all(ast.unparse(each) == "None" for each in (*call.args[:1], *named))
+                routing_arguments = [item.value for item in call.keywords if item.arg in routing]
+                return all(
+                    ast.unparse(item) == "None" for item in (*call.args[:1], *routing_arguments)
+                )
         return False
 
 
@@ -233,7 +235,7 @@ def _static_truth_value(value: object) -> bool | None:
 
 def _common_value(values: list[object]) -> object:
     """Return the value that all `values` share, or `_UNKNOWN_VALUE` if they differ."""
-    return values[0] if values and all(each is values[0] for each in values) else _UNKNOWN_VALUE
+    return values[0] if values and all(value is values[0] for value in values) else _UNKNOWN_VALUE
 
 
 def _compare(comparison: ast.cmpop, left: object, right: object) -> object:

@@ -63,8 +63,8 @@ def read_class_members(cls: type) -> dict[str, ClassMember]:
         text = declared.read_text(encoding="utf-8")
         names |= {
             name.strip(): module
-            for module, several, one in CIMPORT_PATTERN.findall(text)
-            for name in (several or one).split(",")
+            for module, several, single in CIMPORT_PATTERN.findall(text)
+            for name in (several or single).split(",")
         }
         found |= _pxd_fields(text, cls, names)
     for node in tree.body:
@@ -77,7 +77,7 @@ def _imported_names(body: list[ast.stmt]) -> Iterator[tuple[str, str]]:
     """Yield (name, module) for each name imported with `from ... import`."""
     for node in body:
         if isinstance(node, ast.ImportFrom) and node.module:
-            yield from ((each.asname or each.name, node.module) for each in node.names)
+            yield from ((name.asname or name.name, node.module) for name in node.names)
         elif isinstance(node, ast.If):  # TYPE_CHECKING
             yield from _imported_names(node.body)
 
@@ -113,21 +113,21 @@ def _source_members(
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
             yield node.target.id, ClassMember(_resolve_annotation(node.annotation, owner, names)[0])
         elif isinstance(node, FunctionNode):
-            gives, is_awaited = _resolve_annotation(node.returns, owner, names)
-            decorators = [ast.unparse(each) for each in node.decorator_list]
+            result_type, is_awaited = _resolve_annotation(node.returns, owner, names)
+            decorators = [ast.unparse(item) for item in node.decorator_list]
             if f"{node.name}.setter" in decorators:
                 continue
             if any(
-                isinstance(each, ast.Name) and "prop" in each.id for each in node.decorator_list
+                isinstance(item, ast.Name) and "prop" in item.id for item in node.decorator_list
             ):
-                yield node.name, ClassMember(gives, is_read_only=node.name not in with_setter)
+                yield node.name, ClassMember(result_type, is_read_only=node.name not in with_setter)
             else:
                 is_awaited |= isinstance(node, ast.AsyncFunctionDef)
                 kinds = {
-                    each.arg: _resolve_annotation(each.annotation, owner, names)[0]
-                    for each in (*node.args.args, *node.args.kwonlyargs)
+                    item.arg: _resolve_annotation(item.annotation, owner, names)[0]
+                    for item in (*node.args.args, *node.args.kwonlyargs)
                 }
-                yield node.name, ClassMember(gives, _signature(node.args, kinds), is_awaited)
+                yield node.name, ClassMember(result_type, _signature(node.args, kinds), is_awaited)
 
 
 def _resolve_annotation(
@@ -137,7 +137,7 @@ def _resolve_annotation(
     if isinstance(node, ast.Constant) and isinstance(node.value, str):
         node = ast.parse(node.value, mode="eval").body
     if isinstance(node, ast.BinOp):
-        parts = [each for each in (node.left, node.right) if not isinstance(each, ast.Constant)]
+        parts = [item for item in (node.left, node.right) if not isinstance(item, ast.Constant)]
         return _resolve_annotation(parts[0], owner, names) if len(parts) == 1 else (None, False)
     if isinstance(node, ast.Subscript) and isinstance(node.value, ast.Name):
         if node.value.id not in AWAITABLE_TYPES:
@@ -160,22 +160,22 @@ def _resolve_type(name: str, owner: type, names: Mapping[str, str]) -> type | No
 
 def _signature(arguments: ast.arguments, parameter_types: Mapping[str, type | None]) -> Signature:
     """Build a method's signature without `self`, annotated with the parameter types."""
-    places = arguments.posonlyargs + arguments.args
-    first = len(places) - len(arguments.defaults)  # index of the first optional parameter
+    positional = arguments.posonlyargs + arguments.args
+    first = len(positional) - len(arguments.defaults)  # index of the first optional parameter
     parameters = [
         Parameter(
-            each.arg, Parameter.POSITIONAL_OR_KEYWORD, default=at if at >= first else _NO_DEFAULT
+            item.arg, Parameter.POSITIONAL_OR_KEYWORD, default=at if at >= first else _NO_DEFAULT
         )
-        for at, each in enumerate(places)
+        for at, item in enumerate(positional)
     ][1:]
     parameters += [
         Parameter(
-            each.arg, Parameter.KEYWORD_ONLY, default=_NO_DEFAULT if default is None else default
+            item.arg, Parameter.KEYWORD_ONLY, default=_NO_DEFAULT if default is None else default
         )
-        for each, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True)
+        for item, default in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True)
     ]
     if arguments.kwarg:
         parameters.append(Parameter(arguments.kwarg.arg, Parameter.VAR_KEYWORD))
     return Signature(
-        [each.replace(annotation=parameter_types.get(each.name)) for each in parameters]
+        [item.replace(annotation=parameter_types.get(item.name)) for item in parameters]
     )

@@ -56,13 +56,16 @@ def _check_comparison(
         left, right = right, left
     elif not isinstance(operator, ast.Eq | ast.NotEq | ast.In | ast.NotIn):
         return
-    kind, wanted = analysis.infer_expression_type(left), _static_values(analysis, right)
-    if kind in TYPE_DESCRIPTIONS and _are_other_string_type(wanted, kind):
+    kind, values = analysis.infer_expression_type(left), _static_values(analysis, right)
+    if kind in TYPE_DESCRIPTIONS and _are_other_string_type(values, kind):
         if kind is int and isinstance(left, ast.Subscript):
-            what, how = "an element of bytes is an int,", f"{ast.unparse(left.value)}[:1]"
+            explanation, suggestion = (
+                "an element of bytes is an int,",
+                f"{ast.unparse(left.value)}[:1]",
+            )
         else:
-            what, how = _describe_type(left, kind), _literal_as(kind, wanted[0])
-        yield left, f"{what} and can never equal {wanted[0]!r}: write {how}"
+            explanation, suggestion = _describe_type(left, kind), _literal_as(kind, values[0])
+        yield left, f"{explanation} and can never equal {values[0]!r}: write {suggestion}"
 
 
 def _check_formatting(analysis: ScriptAnalysis, node: ast.expr) -> Iterator[LintWarning]:
@@ -83,7 +86,7 @@ def _formatted_values(analysis: ScriptAnalysis, node: ast.expr) -> list[ast.expr
                 return right.elts if isinstance(right, ast.Tuple) else [right]
         case ast.Call(func=ast.Attribute(value=owner, attr="format")):
             if isinstance(text := analysis.static_value(owner), str) and "!r" not in text:
-                return [*node.args, *(each.value for each in node.keywords)]
+                return [*node.args, *(keyword.value for keyword in node.keywords)]
         case ast.Call(args=[value], keywords=[]) if analysis.static_value(node.func) is str:
             return [value]
     return []
@@ -92,14 +95,14 @@ def _formatted_values(analysis: ScriptAnalysis, node: ast.expr) -> list[ast.expr
 def _check_match(analysis: ScriptAnalysis, node: ast.Match) -> Iterator[LintWarning]:
     for part in (part for case in node.cases for part in ast.walk(case.pattern)):
         if isinstance(part, ast.MatchValue):
-            for _, what in _check_comparison(analysis, node.subject, ast.Eq(), part.value):
-                yield part.value, what
+            for _, message in _check_comparison(analysis, node.subject, ast.Eq(), part.value):
+                yield part.value, message
 
 
 def _static_values(analysis: ScriptAnalysis, node: ast.expr) -> list[object]:
     """Return an expression's static value, or those of its elements if it is a collection."""
     if isinstance(node, ast.Tuple | ast.List | ast.Set):
-        return [analysis.static_value(each) for each in node.elts]
+        return [analysis.static_value(elt) for elt in node.elts]
     found = analysis.static_value(node)
     is_fixed = isinstance(found, set | list | dict) and _is_only_read(analysis, node)
     if isinstance(found, Collection) and (is_fixed or isinstance(found, tuple | frozenset)):
@@ -124,7 +127,7 @@ def _is_only_read(analysis: ScriptAnalysis, node: ast.expr) -> bool:
 
 def _are_other_string_type(values: list[object], kind: type) -> bool:
     """Return True if all values are str or bytes and none is of type `kind`."""
-    return bool(values) and {type(each) for each in values} <= {*STRING_TYPES} - {kind}
+    return bool(values) and {type(value) for value in values} <= {*STRING_TYPES} - {kind}
 
 
 def _check_concatenation(
@@ -142,8 +145,8 @@ def _check_string_arguments(analysis: ScriptAnalysis, call: ast.Call) -> Iterato
     kind = analysis.infer_expression_type(function.value)
     if kind is None or kind not in STRING_TYPES:
         return
-    for each in call.args:
-        found = _static_values(analysis, each)
+    for item in call.args:
+        found = _static_values(analysis, item)
         if _are_other_string_type(found, kind):
             yield (
                 call,
@@ -169,18 +172,20 @@ def _check_argument_types(analysis: ScriptAnalysis, call: ast.Call) -> Iterator[
     member = analysis.resolve_api_member(call.func)
     if member is None or member.signature is None or any(map(is_starred_argument, call.args)):
         return
-    takes = member.signature.parameters
-    given = [*zip(takes, call.args, strict=False)]
-    given += [(str(each.arg), each.value) for each in call.keywords if each.arg in takes]
-    for name, node in given:
-        kind, found = takes[name].annotation, analysis.static_value(node)
+    parameters = member.signature.parameters
+    pairs = [*zip(parameters, call.args, strict=False)]
+    pairs += [
+        (str(keyword.arg), keyword.value) for keyword in call.keywords if keyword.arg in parameters
+    ]
+    for name, node in pairs:
+        kind, found = parameters[name].annotation, analysis.static_value(node)
         if kind in PARAMETER_DESCRIPTIONS and isinstance(found, STRING_TYPES):
             text = _literal_as(int, found)
-            how = f"write {text}" if text.isdigit() else f"{found!r} is not one"
+            advice = f"write {text}" if text.isdigit() else f"{found!r} is not one"
             yield (
                 call,
                 f"`{ast.unparse(call.func)}` takes {PARAMETER_DESCRIPTIONS[kind]} as "
-                f"`{name}`: {how}",
+                f"`{name}`: {advice}",
             )
 
 

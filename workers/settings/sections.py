@@ -141,9 +141,13 @@ class Config(Section):
     @property
     def needs_storage_process(self) -> bool:
         """True if a storage process is needed: a database is configured or a feature uses one."""
-        named = "urls" in self.storage.model_fields_set
-        asked = self.auth.enabled or self.dialog.uses_database or self.cluster.uses_database
-        return named or asked or bool(self.control.api_token) or self.storage.mode != NO_DB
+        has_urls = "urls" in self.storage.model_fields_set
+        needs_database = (
+            self.auth.enabled or self.dialog.uses_database or self.cluster.uses_database
+        )
+        return (
+            has_urls or needs_database or bool(self.control.api_token) or self.storage.mode != NO_DB
+        )
 
     def replicated_contents(self, member: ClusterMembershipSettings) -> frozenset[str]:
         """Return the names of the kinds of data that a cluster replicates.
@@ -153,14 +157,11 @@ class Config(Section):
         if member.contents is not None:
             return frozenset(member.contents)
         return frozenset(
-            each.name for each in REPLICATED_DATA_KINDS if each.is_replicated_by_default(self)
+            kind.name for kind in REPLICATED_DATA_KINDS if kind.is_replicated_by_default(self)
         )
 
     def is_content_replicated(self, content: str) -> bool:
         """Return True if any of this node's clusters replicates the given content."""
-        return any(content in self.replicated_contents(each) for each in self.cluster.clusters)
-
-    @property
-    def directory(self) -> Path:
-        """The directory against which relative paths in the configuration are resolved."""
-        return self.path.parent
+        return any(
+            content in self.replicated_contents(cluster) for cluster in self.cluster.clusters
+        )

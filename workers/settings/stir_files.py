@@ -80,7 +80,7 @@ CertificateId = tuple[frozenset[tuple[str, str]], int]
 def certificate_id(issuer: x509.Name, serial_number: int) -> CertificateId:
     """Identify a certificate, ignoring the order, case and spacing of its issuer's attributes."""
     name = frozenset(
-        (each.oid.dotted_string, " ".join(str(each.value).casefold().split())) for each in issuer
+        (item.oid.dotted_string, " ".join(str(item.value).casefold().split())) for item in issuer
     )
     return name, serial_number
 

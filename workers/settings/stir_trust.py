@@ -51,7 +51,7 @@ class TrustStore:
         self.trust_id = settings.trust_id
         self._authorities = verification.Store(load_certificates(contents["authorities"]))
         crls = load_crls(contents["revoked"]) if "revoked" in contents else []
-        self._revoked = {each for crl in crls for each in revoked_in(crl)}
+        self._revoked = {item for crl in crls for item in revoked_in(crl)}
 
     def validate(self, data: bytes, now: float) -> CertificateResult:
         """Validate a downloaded file: the signer's certificate, followed by its intermediates."""
@@ -66,7 +66,7 @@ class TrustStore:
             return failed_certificate(UNSUPPORTED_CREDENTIAL, f"the certificate {error}", now)
         except PARSE_ERRORS:
             return failed_certificate(UNSUPPORTED_CREDENTIAL, "the certificate is malformed", now)
-        ends = [each.not_valid_after_utc.timestamp() for each in chain]
+        ends = [item.not_valid_after_utc.timestamp() for item in chain]
         expires_at = min(now + CACHE_SECONDS, *ends)
         return CertificateResult(VERIFIED, expires_at, "", public_key, provider, self.trust_id)
 
@@ -91,7 +91,7 @@ class TrustStore:
             chain = verifier.verify(leaf, intermediates).chain
         except verification.VerificationError:
             raise _CertificateRejected("has no valid chain to a trusted authority") from None
-        if any(certificate_id(each.issuer, each.serial_number) in self._revoked for each in chain):
+        if any(certificate_id(item.issuer, item.serial_number) in self._revoked for item in chain):
             raise _CertificateRejected("or one of its issuers is revoked")
         return chain
 

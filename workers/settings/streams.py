@@ -40,9 +40,9 @@ def _normalize_origin(value: str) -> str:
     if not host:
         raise ValueError('is not a web origin: write "https://phone.example.com"')
     host = f"[{host}]" if ":" in host else host
-    usual = {"ws": "http", "wss": "https"}.get(parts.scheme, parts.scheme)
-    is_usual = not port or port == DEFAULT_PORTS.get(usual)
-    return f"{usual}://{host}" if is_usual else f"{usual}://{host}:{port}"
+    http_scheme = {"ws": "http", "wss": "https"}.get(parts.scheme, parts.scheme)
+    is_usual = not port or port == DEFAULT_PORTS.get(http_scheme)
+    return f"{http_scheme}://{host}" if is_usual else f"{http_scheme}://{host}:{port}"
 
 
 def _normalize_origin_leniently(value: str) -> str:

@@ -79,21 +79,21 @@ def _salvage_node_section(text: str) -> object:
 
 
 def _format_syntax_error(path: Path, reason: str, text: str) -> str:
-    place = re.search(r"^(.*) \(at (?:line (\d+), column (\d+)|end of document)\)$", reason)
-    if place is None:
+    match = re.search(r"^(.*) \(at (?:line (\d+), column (\d+)|end of document)\)$", reason)
+    if match is None:
         return f"{path}: {reason}."
     lines = text.split("\n")
-    if place[2] is None:
+    if match[2] is None:
         last = len(lines) - text.endswith("\n")
-        return f"{path}:{last}: invalid TOML: {place[1]}."
-    found = lines[int(place[2]) - 1][int(place[3]) - 1 :][:1]
+        return f"{path}:{last}: invalid TOML: {match[1]}."
+    found = lines[int(match[2]) - 1][int(match[3]) - 1 :][:1]
     if not found.isascii():
         advice = f"{_describe_character(found)} is allowed only in quotes and comments"
-    elif place[1].startswith("Cannot declare"):
+    elif match[1].startswith("Cannot declare"):
         advice = "merge the two sections"
     else:
-        advice = SYNTAX_ERROR_HINTS.get(place[1], "")
-    return f"{path}:{place[2]}: invalid TOML: {place[1]}{advice and f'; {advice}'}."
+        advice = SYNTAX_ERROR_HINTS.get(match[1], "")
+    return f"{path}:{match[2]}: invalid TOML: {match[1]}{advice and f'; {advice}'}."
 
 
 def _describe_character(character: str) -> str:

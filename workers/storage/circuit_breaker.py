@@ -31,9 +31,9 @@ class CircuitBreaker:
     attempt.
     """
 
-    def __init__(self, uniform: Callable[[], float]) -> None:
+    def __init__(self, random_float: Callable[[], float]) -> None:
         # jitter from 0 to 1, so that nodes do not all reconnect at once
-        self._random_jitter = uniform
+        self._random_jitter = random_float
         self.failures = 0
         self.failure_streak = 0
         self.failed_at = 0.0

@@ -32,7 +32,7 @@ from workers.storage.store_group import DatabaseGroup, MirroredDatabase
 # margin, because a change gets its version before it is committed and queued
 IN_FLIGHT_MARGIN_S: Final = 60
 
-Result = TypeVar("Result")
+ResultT = TypeVar("ResultT")
 
 
 class DatabaseSet:
@@ -83,23 +83,23 @@ class DatabaseSet:
         return self._run_with_failover(lambda database: database.fetch_rows(statement, **values))
 
     def run_in_transaction(
-        self, work: Callable[[Connection], Result], writes: bool = True
-    ) -> Result:
+        self, operation: Callable[[Connection], ResultT], writes: bool = True
+    ) -> ResultT:
         """Run a transaction on the first available database, or raise `DatabaseUnavailable`.
 
         Read-only servers are used only if `writes` is False.
         """
 
-        def run(database: Database) -> Result:
+        def run(database: Database) -> ResultT:
             if writes and not database.is_writable():
                 raise DatabaseUnavailable(database.last_error)
-            return database.run_in_transaction(work)
+            return database.run_in_transaction(operation)
 
         return self._run_with_failover(run, rotate=False)
 
     def _run_with_failover(
-        self, operation: Callable[[Database], Result], rotate: bool = True
-    ) -> Result:
+        self, operation: Callable[[Database], ResultT], rotate: bool = True
+    ) -> ResultT:
         order = self.databases
         if self.policy == "round-robin" and rotate:
             self._round_robin_index = (self._round_robin_index + 1) % len(order)
@@ -119,7 +119,7 @@ class DatabaseSet:
     @property
     def mirrored_tables(self) -> list[MirroredTable[Any]]:
         """The objects that copy an in-memory table to a database, one per table and database."""
-        return [each for store in self.stores for each in store.mirrors]
+        return [mirror for store in self.stores for mirror in store.mirrors]
 
     @property
     def active_databases(self) -> list[MirroredDatabase]:
@@ -151,20 +151,20 @@ class DatabaseSet:
 
     def rewrite_dialogs(self) -> None:
         """Schedule a rewrite of all active dialogs and the deletion of all other dialog rows."""
-        for each in self.mirrored_tables:
-            if isinstance(each, DialogSqlMirror):
-                each.needs_rewrite = True
-                each.retry_at = 0.0
-                each.discard_known_state()
+        for mirrored_table in self.mirrored_tables:
+            if isinstance(mirrored_table, DialogSqlMirror):
+                mirrored_table.needs_rewrite = True
+                mirrored_table.retry_at = 0.0
+                mirrored_table.discard_known_state()
 
     def resync_table(self, table_id: int) -> None:
         """Compare an in-memory table with every database again from scratch.
 
         What this node has recorded about the databases' contents for that table is discarded first.
         """
-        for each in self.mirrored_tables:
-            if each.table_id == table_id:
-                each.discard_known_state()
+        for mirrored_table in self.mirrored_tables:
+            if mirrored_table.table_id == table_id:
+                mirrored_table.discard_known_state()
         for group in self.groups:
             group.active = []
         self.select_active_databases()
@@ -175,22 +175,26 @@ class DatabaseSet:
         They are queued for every database whose contents this node knows, even if it is temporarily
         down.
         """
-        for each in self.mirrored_tables:
-            if each.is_in_sync:
-                mine = [change for change in changes if change.table == each.table_id]
-                each.queue_changed_keys([change.key for change in mine if change.stripe < 0])
-                for change in mine:
+        for mirrored_table in self.mirrored_tables:
+            if mirrored_table.is_in_sync:
+                table_changes = [
+                    change for change in changes if change.table == mirrored_table.table_id
+                ]
+                mirrored_table.queue_changed_keys(
+                    [change.key for change in table_changes if change.stripe < 0]
+                )
+                for change in table_changes:
                     if change.stripe >= 0:
-                        each.queue_stripe_records(change.stripe)
+                        mirrored_table.queue_stripe_records(change.stripe)
 
     def queue_all_records(self) -> None:
         """Queue every in-memory record for comparison with the databases.
 
         This is needed when notifications of table changes were missed.
         """
-        for each in self.mirrored_tables:
-            if each.is_in_sync:
-                each.queue_all_records()
+        for mirrored_table in self.mirrored_tables:
+            if mirrored_table.is_in_sync:
+                mirrored_table.queue_all_records()
 
     def continue_rescan(self) -> bool:
         """Run one step of rereading databases that were down, to find how they differ from memory.
@@ -228,7 +232,11 @@ class DatabaseSet:
 
         Return True if all of those databases now have the changes.
         """
-        group = next(each for each in self.groups if each.mirrors_any_table({table_id}))
+        group = next(
+            database_group
+            for database_group in self.groups
+            if database_group.mirrors_any_table({table_id})
+        )
         return group.flush(table_id, self.changes_queued_until)
 
     def pop_rejected_writes(self) -> set[int]:
@@ -237,14 +245,14 @@ class DatabaseSet:
         Each write is identified by a hash of its AoR and version.
         """
         phones = [
-            each
+            item
             for store in self.active_databases
-            for each in store.mirrors
-            if each.table_id == LOCATION
+            for item in store.mirrors
+            if item.table_id == LOCATION
         ]
-        refused = set.intersection(*(each.rejected_writes for each in phones)) if phones else set()
-        for each in phones:
-            each.rejected_writes = set()
+        refused = set.intersection(*(item.rejected_writes for item in phones)) if phones else set()
+        for item in phones:
+            item.rejected_writes = set()
         return refused
 
     def tombstone_cutoffs(self, now: int) -> dict[str, int]:
@@ -260,19 +268,19 @@ class DatabaseSet:
             (DIALOGS, max, settings.dialog.default_timeout),
         ):
             whole = [
-                each.written_until_time
-                for each in self.mirrored_tables
-                if each.table_id == table_id
+                mirrored_table.written_until_time
+                for mirrored_table in self.mirrored_tables
+                if mirrored_table.table_id == table_id
             ]
             if whole:
-                told = all_of(whole) - IN_FLIGHT_MARGIN_S
-                found[str(table_id)] = record_version_for_time(max(told, now - longest, 0))
+                written_until = all_of(whole) - IN_FLIGHT_MARGIN_S
+                found[str(table_id)] = record_version_for_time(max(written_until, now - longest, 0))
         return found
 
     @property
     def is_in_sync(self) -> bool:
         """True if every database in use has been compared with memory and is writable."""
-        return all(each.is_in_sync for store in self.active_databases for each in store.mirrors)
+        return all(mirror.is_in_sync for store in self.active_databases for mirror in store.mirrors)
 
     @property
     def pending_write_count(self) -> int:

@@ -83,15 +83,15 @@ class DialogSqlMirror(SqlMirror):
 
         A dialog has one row while it is active. Return None if nothing has to be written.
         """
-        had = self.known.get(key, NO_ROWS).versions_by_row_id
+        versions = self.known.get(key, NO_ROWS).versions_by_row_id
         if payload is None or not self._is_active(payload):
-            return RowChanges([], had, [], None) if had else None
+            return RowChanges([], versions, [], None) if versions else None
         version = stored_version(payload)
-        if version < self.shutdown_version and not had:
+        if version < self.shutdown_version and not versions:
             self._drop_ended_dialog(key, version)
             return None
         if (
-            list(had.values()) == [version]
+            list(versions.values()) == [version]
             and self.known[key].static_digest != DIGEST_COMMIT_UNKNOWN
         ):
             return None
@@ -101,7 +101,9 @@ class DialogSqlMirror(SqlMirror):
             self.report_bad_record("row refused", key, error)
             return None
         identity = row["dlg_id"]
-        gone = {each: known for each, known in had.items() if each != identity or known > version}
+        gone = {
+            item: known for item, known in versions.items() if item != identity or known > version
+        }
         return RowChanges([row], gone, [], make_known_rows([(identity, version)]))
 
     def _drop_ended_dialog(self, key: bytes, version: int) -> None:
@@ -109,10 +111,10 @@ class DialogSqlMirror(SqlMirror):
 
         The missing row shows that the call has ended.
         """
-        payload, stamp = self.table.read_with_stamp(key)
+        payload, commit_stamp = self.table.read_with_stamp(key)
         if payload is not None and stored_version(payload) == version:
             with suppress(ShmError):
-                self.table.commit(key, stamp, None, 0, 0)
+                self.table.commit(key, commit_stamp, None, 0, 0)
 
     @staticmethod
     def _is_active(payload: bytes | None) -> bool:
@@ -189,7 +191,7 @@ class DialogSqlMirror(SqlMirror):
         if record.version > record_version_for_time(now + MAX_CLOCK_LEAD_S):
             raise CorruptRecord("the dialog row has a version from the future: check the clocks")
         while record.state in STORED_STATES:
-            payload, stamp = self.table.read_with_stamp(record.key)
+            payload, commit_stamp = self.table.read_with_stamp(record.key)
             floor = 0
             if payload is not None and is_record_well_formed(payload):
                 floor = stored_version(payload)
@@ -207,16 +209,20 @@ class DialogSqlMirror(SqlMirror):
             record.next_check_at = next_check_time(
                 record, now, dialog_intervals(self.child.config.dialog)
             )
-            made = encode(record)
+            encoded = encode(record)
             if self.table.commit(
-                record.key, stamp, made, record.next_check_at, dialog_gauge_weight(made[AT_STATE])
+                record.key,
+                commit_stamp,
+                encoded,
+                record.next_check_at,
+                dialog_gauge_weight(encoded[AT_STATE]),
             ):
                 hash32 = self.table.hash_key(record.key)
                 add_dialog_to_profiles(
                     self.profile_table,
                     self.declared_profiles,
                     record,
-                    read_dialog_id(made),
+                    read_dialog_id(encoded),
                     hash32,
                     now,
                 )

@@ -80,9 +80,9 @@ def encode_location_document(
     """
     bindings = decode(record)
     contacts = {
-        each.contact.decode("utf-8", "replace"): _format_expiry(each.expires)
-        for each in bindings
-        if not each.flags & REMOVED
+        binding.contact.decode("utf-8", "replace"): _format_expiry(binding.expires)
+        for binding in bindings
+        if not binding.flags & REMOVED
     }
     rest = orjson.dumps({"contacts": contacts, "record": b64encode(record).decode()})
     text = b'%s%s",%s' % (DOCUMENT_PREFIX, version, rest[1:])
@@ -104,13 +104,13 @@ def _document_expiry(bindings: Iterable[Binding], max_registration_s: int) -> in
     A tombstone is kept for as long as the removed contact could have lived.
     """
     latest = 0
-    for each in bindings:
-        if each.flags & REMOVED:
-            latest = max(latest, each.version // VERSIONS_PER_SECOND + max_registration_s)
-        elif each.expires == 0:
+    for binding in bindings:
+        if binding.flags & REMOVED:
+            latest = max(latest, binding.version // VERSIONS_PER_SECOND + max_registration_s)
+        elif binding.expires == 0:
             return 0
         else:
-            latest = max(latest, each.expires)
+            latest = max(latest, binding.expires)
     return latest + EXPIRY_MARGIN_S
 
 

@@ -138,7 +138,7 @@ class GatewayRowParser:
     ) -> dict[tuple[GroupId, bytes], bytes]:
         """Parse the `dr_rules` rows into JSON rule lists, keyed by group and prefix."""
         found: dict[tuple[GroupId, bytes], bytes] = {}
-        more: defaultdict[tuple[GroupId, bytes], list[bytes]] = defaultdict(list)
+        rules_by_prefix: defaultdict[tuple[GroupId, bytes], list[bytes]] = defaultdict(list)
         known = gateways | {f"#{name}" for name in carriers}
         listed = functools.cache(lambda text: _parse_gwlist(text, known))
 
@@ -157,12 +157,12 @@ class GatewayRowParser:
             text = orjson.dumps(tuple(rule))
             for group in _parse_group_ids(row):
                 if (group, prefix) in found:
-                    more[group, prefix].append(text)
+                    rules_by_prefix[group, prefix].append(text)
                 else:
                     found[group, prefix] = b"[%b]" % text
 
         self._parse_each_row("dr_rules", rows, take)
-        for key, texts in more.items():
+        for key, texts in rules_by_prefix.items():
             rules = [*orjson.loads(found[key]), *map(orjson.loads, texts)]
             rules.sort(key=lambda rule: (-rule[1], rule[0]))  # by descending priority, then by id
             found[key] = orjson.dumps(rules)
@@ -189,12 +189,14 @@ class GatewayRowParser:
 
         def take(row: Row) -> None:
             number = _non_negative_column(row, "set_id")
-            said = [_parse_relay_socket(each, number) for each in str(row["socket"] or "").split()]
-            if not said:
+            relays = [
+                _parse_relay_socket(part, number) for part in str(row["socket"] or "").split()
+            ]
+            if not relays:
                 raise ValueError("socket lists no media relay")
-            if len(found) + len(said) > MAX_MEDIA_RELAYS:
+            if len(found) + len(relays) > MAX_MEDIA_RELAYS:
                 raise ValueError(f"the limit of {MAX_MEDIA_RELAYS} media relays is reached")
-            found.extend(said)
+            found.extend(relays)
 
         self._parse_each_row("rtpengine", rows, take)
         return found
@@ -249,16 +251,16 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
     """Parse an OpenSIPS or Kamailio `dispatcher` row into (set id, gateway)."""
     attrs = read_text_column(row, "attrs")
     parts = [part.partition("=") for part in attrs.split(";")]
-    given: dict[str, Any] = {name.strip(): value.strip() for name, _, value in parts}
+    attributes: dict[str, Any] = {name.strip(): value.strip() for name, _, value in parts}
     if "flags" in row:  # Kamailio keeps in attrs what OpenSIPS has columns for
         enabled = not _int_column(row, "flags") & KAMAILIO_DISABLED_FLAGS
-        name = given.get("duid") or f"ds{row['id']}"
+        name = attributes.get("duid") or f"ds{row['id']}"
     else:
         enabled = _int_column(row, "state") != OPENSIPS_INACTIVE
-        given = {"weight": row.get("weight"), "socket": read_text_column(row, "socket")}
+        attributes = {"weight": row.get("weight"), "socket": read_text_column(row, "socket")}
         name = f"ds{row['id']}"
     # like sipherd's weights, rweight is relative to the gateways that are up
-    weight = given.get("rweight") or given.get("weight")
+    weight = attributes.get("rweight") or attributes.get("weight")
     if str(weight).startswith(FREESWITCH_SCHEME):
         raise ValueError("weights reported by FreeSWITCH are not supported: use a number")
     return _int_column(row, "setid"), GatewayEntry(
@@ -267,8 +269,8 @@ def _parse_dispatcher_row(row: Row) -> tuple[GroupId, GatewayEntry]:
         enabled,
         _parse_integer(weight, 1, "weight"),
         -_int_column(row, "priority"),  # in dispatcher, the highest priority goes first
-        _parse_integer(given.get("maxload"), 0, "maxload"),
-        socket=given.get("socket", ""),
+        _parse_integer(attributes.get("maxload"), 0, "maxload"),
+        socket=attributes.get("socket", ""),
         attrs=attrs,
         description=read_text_column(row, "description"),
         number=int(row["id"]),
@@ -283,12 +285,14 @@ def _parse_load_balancer_row(row: Row) -> tuple[GroupId, GatewayEntry]:
             "capacities reported by FreeSWITCH are not supported: use a number of calls"
         )
     capacities = [part.partition("=")[2].strip() for part in resources.split(";") if part.strip()]
-    if not capacities or not all(each.isdigit() and int(each) > 0 for each in capacities):
+    if not capacities or not all(
+        capacity.isdigit() and int(capacity) > 0 for capacity in capacities
+    ):
         raise ValueError(f"resources {resources!r} has no valid capacity: write pstn=30")
     return _int_column(row, "group_id"), GatewayEntry(
         f"lb{row['id']}",
         _uri_column(row, "dst_uri"),
-        calls=min(_parse_integer(each, 0, "capacity") for each in capacities),
+        calls=min(_parse_integer(capacity, 0, "capacity") for capacity in capacities),
         attrs=read_text_column(row, "attrs"),
         description=read_text_column(row, "description"),
         number=int(row["id"]),
@@ -378,7 +382,7 @@ def _parse_gwlist(text: Any, known_names: set[str]) -> tuple[WeightedNames, list
 def _parse_group_ids(row: Row) -> list[GroupId]:
     """Parse the `groupid` column of a rule or user into a list of group ids."""
     groups = [
-        _parse_integer(each, 0, "groupid", MAX_GROUP_ID) for each in _split_list(row["groupid"])
+        _parse_integer(item, 0, "groupid", MAX_GROUP_ID) for item in _split_list(row["groupid"])
     ]
     if not groups:
         raise ValueError("groupid is empty")
@@ -481,20 +485,20 @@ def _parse_integer(value: Any, default: int, column: str, limit: int = MAX_COLUM
 
 def resolve_socket_to_listener(text: str, listeners: Listeners | None) -> str:
     """Resolve a socket such as udp:192.0.2.1:5060 to a listener. The port is optional."""
-    transport, _, place = text.partition(":")
+    transport, _, hostport = text.partition(":")
     if transport.lower() not in (listeners or {"udp": ()}):
-        transport, place = "udp", text
-    if listeners is None or not place:
-        return place
+        transport, hostport = "udp", text
+    if listeners is None or not hostport:
+        return hostport
     transport = transport.lower()
     try:
-        wanted = parse_endpoint(place)
+        endpoint = parse_endpoint(hostport)
     except ValueError as error:
         raise ValueError(f"socket {text!r} {error}") from None
     known = listeners[transport]
-    if wanted not in known and not place.endswith(f":{wanted.port}"):
-        known = [each for each in known if each.host == wanted.host]
-        wanted = known[0] if len(known) == 1 else wanted
-    if wanted not in known:
+    if endpoint not in known and not hostport.endswith(f":{endpoint.port}"):
+        known = [item for item in known if item.host == endpoint.host]
+        endpoint = known[0] if len(known) == 1 else endpoint
+    if endpoint not in known:
         raise UnknownSocketError(f"socket {text!r} is not in [listen] {transport}")
-    return str(wanted) if transport == "udp" else f"{wanted};transport={transport}"
+    return str(endpoint) if transport == "udp" else f"{endpoint};transport={transport}"

@@ -62,7 +62,9 @@ class ConfiguredGatewayTables(NamedTuple):
     @property
     def has_tables(self) -> bool:
         """True if at least one table has to be loaded."""
-        return self.uses_relay_table or any(each.table for each in self.gateway_sets.values())
+        return self.uses_relay_table or any(
+            gateway_set.table for gateway_set in self.gateway_sets.values()
+        )
 
 
 def configured_gateway_tables(config: Config) -> ConfiguredGatewayTables:
@@ -146,9 +148,9 @@ class GatewayTableLoader:
         if offered.gateway_sets is not self._proposed_sets:
             self._proposed_sets, self._pending_deadline = offered.gateway_sets, now + RELOAD_WAIT_S
             added = {
-                title: each
-                for title, each in offered.gateway_sets.items()
-                if _uses_new_table(each, held.gateway_sets.get(title))
+                title: item
+                for title, item in offered.gateway_sets.items()
+                if _uses_new_table(item, held.gateway_sets.get(title))
             }
             has_more = bool(added) or offered.uses_relay_table > held.uses_relay_table
             both = ConfiguredGatewayTables(
@@ -320,8 +322,8 @@ def _read_gateway_tables(
     """Read and parse all configured gateway tables, streaming the rules in batches."""
     sets, listeners = configured.gateway_sets, config.listen.by_transport
     contact_address = str(config.listen.udp[0].advertised or config.listen.udp[0])
-    own = [name for each in sets.values() for name in each.members]
-    is_routed = any(each.table == DR_GATEWAYS_TABLE for each in sets.values())
+    own = [name for item in sets.values() for name in item.members]
+    is_routed = any(item.table == DR_GATEWAYS_TABLE for item in sets.values())
     source = _TableSource(connection)
     carriers = [*source.rows("dr_carriers")] if is_routed else []
     reader = GatewayRowParser(
@@ -330,25 +332,27 @@ def _read_gateway_tables(
         contact_address,
     )
     groups: dict[str, dict[int, Any]] = {}
-    said: dict[str, Any] = {"groups": groups, "carriers": {}, "users": {}}
+    metadata: dict[str, Any] = {"groups": groups, "carriers": {}, "users": {}}
     rules: dict[tuple[int, bytes], bytes] = {}
     if configured.uses_relay_table:
-        said[RELAYS_KEY] = reader.parse_media_relays(source.rows("rtpengine"))
+        metadata[RELAYS_KEY] = reader.parse_media_relays(source.rows("rtpengine"))
     for title, group in sets.items():
         if not group.table:
             continue
         table = source.gateway_table(group.table)
         groups[title] = reader.parse_gateway_sets(table, source.rows(table))
         if group.table == DR_GATEWAYS_TABLE:
-            names = {entry.name for each in groups[title].values() for entry in each}
-            said["carriers"] = reader.parse_carriers(carriers, names)
-            said["users"] = reader.parse_user_groups(source.rows("dr_groups"))
-            rules = reader.parse_rules(source.rows("dr_rules"), names, said["carriers"])
+            names = {entry.name for item in groups[title].values() for entry in item}
+            metadata["carriers"] = reader.parse_carriers(carriers, names)
+            metadata["users"] = reader.parse_user_groups(source.rows("dr_groups"))
+            rules = reader.parse_rules(source.rows("dr_rules"), names, metadata["carriers"])
             reader.errors += source.lcr.errors if source.lcr else ()
-    read = [entry for found in groups.values() for each in found.values() for entry in each]
-    said["later"] = {entry.name: entry.extension_fields for entry in read if entry.extension_fields}
-    said |= {"times": reader.time_recurrences, "read_at": int(time.time())}
-    return LoadedGatewayTables(reader, len(read), rules, said)
+    read = [entry for found in groups.values() for item in found.values() for entry in item]
+    metadata["later"] = {
+        entry.name: entry.extension_fields for entry in read if entry.extension_fields
+    }
+    metadata |= {"times": reader.time_recurrences, "read_at": int(time.time())}
+    return LoadedGatewayTables(reader, len(read), rules, metadata)
 
 
 def describe_invalid_rows(url: str, config: Config) -> list[str]:
@@ -370,9 +374,9 @@ def describe_invalid_rows(url: str, config: Config) -> list[str]:
             reader = _read_gateway_tables(connection, described, config).parser
             left_out += reader.errors
             losses = reader.warnings
-        said = [f"{table} {row} is ignored: {reason}" for table, row, reason in left_out]
-        said += kamailio.conflicting_settings(config)
-        return said + [f"{table} {row}: {reason}" for table, row, reason in losses]
+        messages = [f"{table} {row} is ignored: {reason}" for table, row, reason in left_out]
+        messages += kamailio.conflicting_settings(config)
+        return messages + [f"{table} {row}: {reason}" for table, row, reason in losses]
 
     return run_in_db_transaction(url, look)
 

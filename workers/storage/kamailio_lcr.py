@@ -33,7 +33,7 @@ class LcrTables:
         self.errors: list[InvalidRowReport] = []
         self._carriers: dict[str, str] = {}  # name by gateway list
         self._targets_by_rule_id: dict[int, list[Row]] = defaultdict(list)  # by rule ID
-        for target in sorted(targets, key=lambda each: (each["priority"], each["gw_id"])):
+        for target in sorted(targets, key=lambda item: (item["priority"], item["gw_id"])):
             self._targets_by_rule_id[target["rule_id"]].append(target)
         converted_rules = [*self._convert_rules(rules)]
         self.rows: dict[str, list[Row]] = {
@@ -60,7 +60,7 @@ class LcrTables:
             listed: list[str] = []
             for length in range(len(prefix), -1, -1):
                 listed += own_lists.get((group, prefix[:length]), ())
-                if any(each["stopper"] for each in by_prefix.get((group, prefix[:length]), ())):
+                if any(item["stopper"] for item in by_prefix.get((group, prefix[:length]), ())):
                     break
             gwlist = ",".join(listed)
             yield {"ruleid": found[0]["id"], "groupid": group, "prefix": prefix, "gwlist": gwlist}
@@ -68,14 +68,14 @@ class LcrTables:
     def _gateway_list(self, rules: list[Row]) -> list[str]:
         """Return the gateways and carriers of the rules for one prefix, in failover order."""
         targets = [target for rule in rules for target in self._targets_by_rule_id[rule["id"]]]
-        targets.sort(key=lambda each: each["priority"])
+        targets.sort(key=lambda item: item["priority"])
         names = []
-        for _, group in groupby(targets, key=lambda each: each["priority"]):
+        for _, group in groupby(targets, key=lambda item: item["priority"]):
             equal = list(group)
             if len(equal) == 1:
                 names.append(_gateway_name(equal[0]["gw_id"]))
                 continue
-            members = ",".join(f"{_gateway_name(each['gw_id'])}={each['weight']}" for each in equal)
+            members = ",".join(f"{_gateway_name(item['gw_id'])}={item['weight']}" for item in equal)
             names.append("#" + self._carriers.setdefault(members, f"lcr{len(self._carriers) + 1}"))
         return names
 

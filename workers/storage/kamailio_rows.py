@@ -63,7 +63,7 @@ def convert_dialplan(row: Row) -> Row:
             return {**row, "disabled": 1}  # no number can satisfy both
         if operator == MATCH_REGEX:
             expression = _LEADING_REGEX_FLAGS.sub(
-                lambda found: rf"{found[1] or ''}\A(?=.{{{length}}}\Z).*?(?:{found[2]})",
+                lambda match: rf"{match[1] or ''}\A(?=.{{{length}}}\Z).*?(?:{match[2]})",
                 expression,
                 count=1,
             )
@@ -76,7 +76,7 @@ def _shell_pattern_to_regex(pattern: str) -> str:
     Unlike Python's `fnmatch`, the C function supports `[^…]` and backslash escapes, so these are
     converted first.
     """
-    pattern = re.sub(r"\\([*?\[])|\\(.)", lambda found: found[2] or f"[{found[1]}]", pattern)
+    pattern = re.sub(r"\\([*?\[])|\\(.)", lambda match: match[2] or f"[{match[1]}]", pattern)
     return r"\A" + fnmatch.translate(pattern.replace("[^", "[!"))
 
 

@@ -88,14 +88,14 @@ class KamailioTables:
             return False
         # OpenSIPS may have `ha1b` too, but its `password` is narrower.
         widths = {
-            each["name"]: getattr(each["type"], "length", None)
-            for each in self._columns["subscriber"]
+            item["name"]: getattr(item["type"], "length", None)
+            for item in self._columns["subscriber"]
         }
         is_narrow = widths.get("password") == OPENSIPS_PASSWORD_WIDTH
         return has_other_tables or not (is_narrow or "rpid" in columns)
 
     def _column_names(self, table: str) -> list[str]:
-        return [each["name"].lower() for each in self._columns.get(table, ())]
+        return [item["name"].lower() for item in self._columns.get(table, ())]
 
     def _has(self, table: str, column: str) -> bool:
         return column in self._column_names(table)
@@ -147,5 +147,5 @@ def has_kamailio_location(connection: Connection) -> bool:
     """Return True if the `location` table exists and is Kamailio's."""
     inspector = inspect(connection)
     return inspector.has_table("location") and any(
-        each["name"] == MARKER_COLUMNS["location"] for each in inspector.get_columns("location")
+        column["name"] == MARKER_COLUMNS["location"] for column in inspector.get_columns("location")
     )

@@ -38,7 +38,7 @@ MAX_WRITE_ROUNDS: Final = 50  # write conflicts before the rest is left for the 
 MAX_FEED_BATCHES: Final = 10
 MAX_CLOCK_LEAD_S: Final = 86_400  # documents further in the future are ignored
 
-Result = TypeVar("Result")
+ResultT = TypeVar("ResultT")
 
 
 class LocationKeyValueMirror(MirroredTable[bytes]):
@@ -64,14 +64,14 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         """The maximum lifetime of a contact, in seconds."""
         return self.child.config.max_registration_seconds
 
-    def _call_store(self, work: Callable[..., Result], *values: Any) -> Result:
+    def _call_store(self, operation: Callable[..., ResultT], *values: Any) -> ResultT:
         """Run one operation on the key-value store and return its result.
 
         The process heartbeat is updated first, so that a series of slow operations does not get the
         process killed as hung.
         """
         self.child.heartbeat_only()
-        return self.store.run_operation(work, *values)
+        return self.store.run_operation(operation, *values)
 
     # -- Writing to the store --------------------------------------------------------------------
 
@@ -91,22 +91,27 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         write is retried.
         """
         is_wanted = False  # whether the store is known to lack something of each record
-        beside: dict[bytes, bytes] = {}  # other nodes' records that do not fit into the local table
+        # other nodes' records that do not fit into the local table
+        unmerged_records: dict[bytes, bytes] = {}
         try:
             for _ in range(MAX_WRITE_ROUNDS):
-                changes, unclear = self._plan_writes(keys, is_wanted, beside)
+                changes, unclear = self._plan_writes(keys, is_wanted, unmerged_records)
                 found = self._write_documents(changes) if changes else {}
                 if unclear:
                     found |= zip(
                         unclear, self._call_store(self.store.read_documents, unclear), strict=True
                     )
-                keys = [key for key, text in found.items() if self._needs_write(key, text, beside)]
+                keys = [
+                    key
+                    for key, text in found.items()
+                    if self._needs_write(key, text, unmerged_records)
+                ]
                 if not keys:
                     return
                 is_wanted = True
                 self.store.retry_count += len(keys)
         finally:
-            for key in beside:
+            for key in unmerged_records:
                 self.known.pop(key, None)  # so that the next write reads them again
         raise DatabaseUnavailable("too many concurrent writes to the same records")
 
@@ -122,7 +127,7 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             return self._merge_document(key, document)
         except ShmError:
             theirs = CODEC.remove_expired_parts(
-                decode_location_document(document) or b"", *self._expiry_horizon(int(time.time()))
+                decode_location_document(document) or b"", *self._expiry_cutoffs(int(time.time()))
             )
             self.known[key], unmerged_records[key] = read_document_version(document), theirs or b""
             return True
@@ -207,27 +212,27 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
         The newer state of each contact wins, and expired contacts are dropped. Return the merged
         record, or None if nothing is left of it.
         """
-        horizon = self._expiry_horizon(now)
+        cutoffs = self._expiry_cutoffs(now)
         while True:
-            ours, stamp = self.table.read_with_stamp(key)
+            ours, commit_stamp = self.table.read_with_stamp(key)
             if ours is not None and binding_count(ours) < 0:
                 ours = None
             merged = stored_record if ours is None else CODEC.merge(ours, stored_record)
             if merged is ours:
                 return ours
-            kept = CODEC.remove_expired_parts(merged, *horizon)
-            if kept is None and ours is None:
+            remaining = CODEC.remove_expired_parts(merged, *cutoffs)
+            if remaining is None and ours is None:
                 return None
             if (
-                kept is not None
+                remaining is not None
                 and ours is not None
-                and compute_document_version(kept) == compute_document_version(ours)
+                and compute_document_version(remaining) == compute_document_version(ours)
             ):
                 return ours
-            if commit_location_record(self.table, key, stamp, kept):
-                return kept
+            if commit_location_record(self.table, key, commit_stamp, remaining):
+                return remaining
 
-    def _expiry_horizon(self, now: int) -> BindingExpiryCutoffs:
+    def _expiry_cutoffs(self, now: int) -> BindingExpiryCutoffs:
         return BindingExpiryCutoffs(
             self.node, now, 0, record_version_for_time(now - self.max_registration_s)
         )
@@ -254,9 +259,9 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
 
     def _load_documents(self, keys: Sequence[bytes]) -> None:
         for start in range(0, len(keys), BATCH_SIZE):
-            some = keys[start : start + BATCH_SIZE]
+            batch = keys[start : start + BATCH_SIZE]
             for key, document in zip(
-                some, self._call_store(self.store.read_documents, some), strict=True
+                batch, self._call_store(self.store.read_documents, batch), strict=True
             ):
                 try:
                     if self._merge_document(key, document):
@@ -320,8 +325,8 @@ class LocationKeyValueMirror(MirroredTable[bytes]):
             if not cursor:
                 break
         if self.overflow_rows:
-            room = {"rows": self.overflow_rows, "capacity": self.table.capacity}
-            self.child.log.error("row not loaded", reason="location table full", **room)
+            fields = {"rows": self.overflow_rows, "capacity": self.table.capacity}
+            self.child.log.error("row not loaded", reason="location table full", **fields)
         self.counters.add(ids.STORAGE_COMPARISONS)
         for keys in self._key_batches():
             self.queue_changed_keys(keys)

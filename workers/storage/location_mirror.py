@@ -246,21 +246,21 @@ class LocationSqlMirror(SqlMirror):
         except CorruptRecord:
             return None
         known, as_time = self.known.get(key), self.clock.to_datetime_string
-        found = compute_row_changes(
+        row_changes = compute_row_changes(
             key, known, stored, as_time, self.match_call_id, self.omitted_domain
         )
-        if found is None:
+        if row_changes is None:
             return None
-        self.preserved_columns.restore_rows(key, found.rows_to_write)
+        self.preserved_columns.restore_rows(key, row_changes.rows_to_write)
         if (
-            found.known_rows_after is None
+            row_changes.known_rows_after is None
             or payload is None
-            or not found.known_rows_after.row_ids_and_versions
+            or not row_changes.known_rows_after.row_ids_and_versions
         ):
             self.preserved_columns.discard_aor(key)
-            return found
-        return found._replace(
-            known_rows_after=found.known_rows_after._replace(
+            return row_changes
+        return row_changes._replace(
+            known_rows_after=row_changes.known_rows_after._replace(
                 static_digest=static_fields_digest(payload)
             )
         )
@@ -274,7 +274,7 @@ class LocationSqlMirror(SqlMirror):
         rows = self.known.get(key, NO_ROWS).versions_by_row_id
         name = split_aor(key)[0] if self.omitted_domain else key
         while True:
-            there = [
+            bindings = [
                 binding
                 for identity, binding in zip(
                     binding_contact_ids(name, stored, self.match_call_id), stored, strict=True
@@ -284,11 +284,13 @@ class LocationSqlMirror(SqlMirror):
                 or identity in rows
                 or binding.version in rows.values()
             ]
-            payload, stamp = self.table.read_with_stamp(key)
-            if len(there) == len(stored) or payload is None:
-                return there
-            if stored == decode(payload) and commit_bindings(self.table, key, stamp, there):
-                return there
+            payload, commit_stamp = self.table.read_with_stamp(key)
+            if len(bindings) == len(stored) or payload is None:
+                return bindings
+            if stored == decode(payload) and commit_bindings(
+                self.table, key, commit_stamp, bindings
+            ):
+                return bindings
             stored = decode(payload)
 
     def build_write_batch(self, keys: list[bytes]) -> WriteBatch:
@@ -327,23 +329,25 @@ class LocationSqlMirror(SqlMirror):
 
         Another node may have written such rows, so they are looked up by username.
         """
-        vague = [(key, each) for key, each in removed if each.reg_id or is_wildcard_tombstone(each)]
-        if not vague or not self.has_username_index:
+        tombstones = [
+            (key, item) for key, item in removed if item.reg_id or is_wildcard_tombstone(item)
+        ]
+        if not tombstones or not self.has_username_index:
             return
         names = {
             split_aor(key)[0].decode("utf-8", "replace")[: COLUMN_WIDTHS["username"]]
-            for key, _ in vague
+            for key, _ in tombstones
         }
         gone = []
         for found in connection.execute(statements.select_contacts_of_users(names)).all():
             row = dict(found._mapping)
             aor, binding = self.reader.read_binding(row)
-            for key, each in vague:
-                if key == aor and is_removed_by(each, binding):
-                    known = self._version_hex(each.version)
+            for key, item in tombstones:
+                if key == aor and is_removed_by(item, binding):
+                    known = self._version_hex(item.version)
                     gone.append({"identity": row["contact_id"], "known": known})
-        for some in split_into_write_chunks(gone, DELETE_CHUNK_ROWS):
-            connection.execute(self._delete_statement, some)
+        for chunk in split_into_write_chunks(gone, DELETE_CHUNK_ROWS):
+            connection.execute(self._delete_statement, chunk)
 
     def _write_records(self, keys: list[bytes]) -> None:
         with suppress(RowChangedExternally):
@@ -365,14 +369,14 @@ class LocationSqlMirror(SqlMirror):
         """
         if not group.rows or not group.deleted:
             return {}
-        statement = statements.select_contacts_by_id(each["identity"] for each in group.deleted)
+        statement = statements.select_contacts_by_id(item["identity"] for item in group.deleted)
         new = [(self.reader.read_binding(row)[1], row) for row in group.rows]
         old = [dict(row._mapping) for row in self.database.fetch_rows(statement)]
         return {
-            each["contact_id"]: row
-            for each in old
+            item["contact_id"]: row
+            for item in old
             for binding, row in new
-            if self._is_same_contact(binding, self.reader.read_binding(each)[1])
+            if self._is_same_contact(binding, self.reader.read_binding(item)[1])
         }
 
     def escape_row_to_ascii(self, row: Row) -> Row:
@@ -458,8 +462,8 @@ class LocationSqlMirror(SqlMirror):
     def on_all_rows_read(self) -> None:
         """Log how many rows did not fit into the in-memory location table."""
         if self.overflow_rows:
-            room = {"rows": self.overflow_rows, "capacity": self.table.capacity}
-            self.child.log.error("row not loaded", reason="location table full", **room)
+            fields = {"rows": self.overflow_rows, "capacity": self.table.capacity}
+            self.child.log.error("row not loaded", reason="location table full", **fields)
 
     def _inspect_table(self, connection: Connection) -> bool:
         """Examine the `location` table and return True if its `username` column has an index.
@@ -489,11 +493,11 @@ class LocationSqlMirror(SqlMirror):
 
     def _apply_tombstone(self, key: bytes, record: bytes) -> None:
         while True:
-            payload, stamp = self.table.read_with_stamp(key)
+            payload, commit_stamp = self.table.read_with_stamp(key)
             if payload is None:
                 return
             merged = CODEC.merge(payload, record)
-            if merged is payload or commit_location_record(self.table, key, stamp, merged):
+            if merged is payload or commit_location_record(self.table, key, commit_stamp, merged):
                 return
 
     def load_rows(self, rows: list[Row]) -> int:
@@ -520,10 +524,10 @@ class LocationSqlMirror(SqlMirror):
         version = record_version_for_time(binding.modified) or 1
         payload = self.table.read_with_stamp(key)[0]
         stored = [] if payload is None or binding_count(payload) < 0 else decode(payload)
-        for each in stored:
+        for item in stored:
             if (
-                self._is_same_contact(each, binding)
-                and version != each.version < self.startup_version
+                self._is_same_contact(item, binding)
+                and version != item.version < self.startup_version
             ):
                 return max(version, self.startup_version)
         return version
@@ -558,12 +562,12 @@ class LocationSqlMirror(SqlMirror):
 
     def _merge(self, key: bytes, loaded: list[Binding], now: int) -> bool:
         while True:
-            payload, stamp = self.table.read_with_stamp(key)
+            payload, commit_stamp = self.table.read_with_stamp(key)
             stored = [] if payload is None or binding_count(payload) < 0 else decode(payload)
             merged = merge_loaded_bindings(stored, loaded, now, self._is_same_contact)
             if merged is None:
                 return False
-            if commit_bindings(self.table, key, stamp, merged):
+            if commit_bindings(self.table, key, commit_stamp, merged):
                 return True
 
     def _is_same_contact(self, first: Binding, second: Binding) -> bool:

@@ -67,14 +67,14 @@ class WriteBatch:
         """
         rest = WriteBatch()
         rest.tombstones = self.tombstones
-        rest.deleted = [each for each in self.deleted if each["identity"] not in replaced]
+        rest.deleted = [item for item in self.deleted if item["identity"] not in replaced]
         if rest.deleted or rest.tombstones:
             yield rest
         for row in self.rows:
-            piece = WriteBatch()
-            piece.rows = [row]
-            piece.deleted = [each for each in self.deleted if replaced.get(each["identity"]) is row]
-            yield piece
+            batch = WriteBatch()
+            batch.rows = [row]
+            batch.deleted = [item for item in self.deleted if replaced.get(item["identity"]) is row]
+            yield batch
 
 
 def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
@@ -112,10 +112,10 @@ def _rescan_database(mirror: SqlMirror, start_version: int) -> Iterator[bool]:
         yield True
 
 
-def _sorted_contains(numbers: array[int], wanted: int) -> bool:
+def _sorted_contains(numbers: array[int], number: int) -> bool:
     """Return True if a sorted array contains a number."""
-    at = bisect_left(numbers, wanted)
-    return at < len(numbers) and numbers[at] == wanted
+    at = bisect_left(numbers, number)
+    return at < len(numbers) and numbers[at] == number
 
 
 class SqlMirror(MirroredTable[KnownDatabaseRows]):
@@ -168,7 +168,7 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
     def map_deleted_to_new_rows(self, group: WriteBatch) -> dict[int, Row]:
         """Map the id of each of a record's deleted rows to the new row that replaces it."""
-        return {each["identity"]: row for each in group.deleted for row in group.rows}
+        return {item["identity"]: row for item in group.deleted for row in group.rows}
 
     def on_bad_schema(self, error: SqlSchemaMismatch) -> DatabaseUnavailable:
         """Handle a table with the wrong schema and return the exception to raise."""
@@ -218,12 +218,12 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
         group = self.build_write_batch([key])
         group.rows = [self.escape_row_to_ascii(row) for row in group.rows]
         is_whole = True
-        for piece in group.split_by_row(self.map_deleted_to_new_rows(group)):
+        for batch in group.split_by_row(self.map_deleted_to_new_rows(group)):
             try:
-                self._commit(piece)
+                self._commit(batch)
             except SqlStatementRejected as error:
                 is_whole = False
-                self.on_write_rejected(key, piece, error)
+                self.on_write_rejected(key, batch, error)
         if is_whole:
             self._remember_written_rows(group)
 
@@ -240,12 +240,12 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
     def add_to_batch(self, batch: WriteBatch, key: bytes, payload: bytes | None) -> None:
         """Add one record's row changes to a write batch."""
-        found = self.compute_row_changes(key, payload)
-        if found is not None:
-            batch.rows += found.rows_to_write
-            batch.tombstones += [(key, tombstone) for tombstone in found.unwritten_tombstones]
-            batch.known[key] = found.known_rows_after
-            for identity, version in found.rows_to_delete.items():
+        row_changes = self.compute_row_changes(key, payload)
+        if row_changes is not None:
+            batch.rows += row_changes.rows_to_write
+            batch.tombstones += [(key, tombstone) for tombstone in row_changes.unwritten_tombstones]
+            batch.known[key] = row_changes.known_rows_after
+            for identity, version in row_changes.rows_to_delete.items():
                 batch.deleted.append({"identity": identity, "known": self._version_hex(version)})
 
     def _commit(self, batch: WriteBatch) -> None:
@@ -280,8 +280,8 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
 
     def execute_batch(self, connection: Connection, group: WriteBatch) -> None:
         """Execute a write batch's deletes and upserts inside a transaction."""
-        for some in split_into_write_chunks(group.deleted, DELETE_CHUNK_ROWS):
-            connection.execute(self._delete_statement, some)
+        for chunk in split_into_write_chunks(group.deleted, DELETE_CHUNK_ROWS):
+            connection.execute(self._delete_statement, chunk)
         if group.rows:
             self._writer.upsert_rows(connection, group.rows)
 
@@ -326,9 +326,9 @@ class SqlMirror(MirroredTable[KnownDatabaseRows]):
                 return
             after = rows[-1][self.id_column]
 
-    def _fetch(self, statement: Any, after: int) -> Any:
+    def _fetch(self, statement: Any, after_id: int) -> Any:
         try:
-            return self.database.fetch_rows(statement, after=after)
+            return self.database.fetch_rows(statement, after=after_id)
         except SqlStatementRejected as error:  # this query can only fail on a wrong schema
             raise self.on_bad_schema(SqlSchemaMismatch(str(error))) from None
 

@@ -33,17 +33,17 @@ CompatibilityCheck = Callable[[Connection, Config], Iterator[str]]
 def find_opensips_differences(url: str, config: Config) -> list[str]:
     """Return a message for each difference from OpenSIPS that the database's rows suggest."""
 
-    def work(connection: Connection) -> list[str]:
+    def operation(connection: Connection) -> list[str]:
         kamailio = KamailioTables(connection)
         have = kamailio.existing_tables - (kamailio.names - {schema.subscriber.name})
         return [
             sentence
-            for table, habit in COMPATIBILITY_CHECKS
+            for table, check in COMPATIBILITY_CHECKS
             if table.name in have
-            for sentence in habit(connection, config)
+            for sentence in check(connection, config)
         ]
 
-    return run_in_db_transaction(url, work)
+    return run_in_db_transaction(url, operation)
 
 
 def _sample_rows(connection: Connection, *columns: Any) -> Sequence[Any]:
@@ -66,16 +66,16 @@ def _check_location_rows(connection: Connection, config: Config) -> Iterator[str
         yield f"{without} contacts have no domain: set [storage] use_domain = false to omit it too"
     elif len(rows) > without and not config.storage.use_domain:
         yield f"{len(rows) - without} contacts have a domain: set [storage] use_domain = true"
-    most = max(Counter((row.username, row.domain) for row in rows).values(), default=0)
-    if most > settings.max_contacts:
-        yield f"a user has {most} contacts: set [registrar] max_contacts = {most}"
+    max_contacts = max(Counter((row.username, row.domain) for row in rows).values(), default=0)
+    if max_contacts > settings.max_contacts:
+        yield f"a user has {max_contacts} contacts: set [registrar] max_contacts = {max_contacts}"
     short = sum(
         0 < _apparent_lifetime_s(row) % TIME_ZONE_STEP_S < settings.min_expires for row in rows
     )
     if short and settings.short_expires == "refuse":
-        wish = f"less than {settings.min_expires} s"
+        bound = f"less than {settings.min_expires} s"
         yield (
-            f"{short} phones register for {wish} and would get 423: set [registrar] short_expires "
+            f"{short} phones register for {bound} and would get 423: set [registrar] short_expires "
             '= "raise"'
         )
 
@@ -125,9 +125,9 @@ def _check_dialog_rows(connection: Connection, config: Config) -> Iterator[str]:
         if settings.is_stored_in_database and name not in declared:
             where = "profiles" if has_value else "profiles_no_value"
             yield f'calls are in the profile {name}: set [dialog] {where} = [..., "{name}"]'
-    ours = {str(each) for each in config.listen.udp}
+    ours = {str(item) for item in config.listen.udp}
     foreign = {str(row.caller_sock) for row in rows if str(row.caller_sock).startswith("udp:")}
-    for socket in sorted(each for each in foreign if each[4:] not in ours):
+    for socket in sorted(item for item in foreign if item[4:] not in ours):
         yield f'calls came in at {socket}: set [listen] udp = [..., "{socket[4:]}"]'
 
 

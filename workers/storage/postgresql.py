@@ -52,7 +52,7 @@ class TimeoutConnection(psycopg.Connection[Any]):
 
 def make_postgresql_engine(
     url: URL,
-    reading: bool,
+    is_read_only: bool,
     timeout_s: float,
     *,
     connect_timeout_s: int,
@@ -65,13 +65,13 @@ def make_postgresql_engine(
     how long this node waits for a lock.
     """
     read_timeout_s = float(str(url.query.get(READ_TIMEOUT_OPTION, timeout_s)))
-    asked: dict[str, Any] = {
+    options: dict[str, Any] = {
         "connect_timeout": connect_timeout_s,
         "prepare_threshold": None,  # pgbouncer may run the next transaction in another session
     }
     engine = create_engine(
         url.difference_update_query([READ_TIMEOUT_OPTION]),
-        connect_args={name: value for name, value in asked.items() if name not in url.query},
+        connect_args={name: value for name, value in options.items() if name not in url.query},
         paramstyle="format",
         poolclass=NullPool,
         use_native_hstore=False,  # avoids an OID query on each connection
@@ -83,7 +83,7 @@ def make_postgresql_engine(
         f"SET LOCAL lock_timeout = {lock_wait_s * 1_000}",
         f"SET LOCAL idle_in_transaction_session_timeout = {idle_transaction_s * 1_000}",
     ]
-    if reading:
+    if is_read_only:
         settings.insert(0, "SET TRANSACTION READ ONLY")
     event.listen(engine, "begin", partial(_begin, "; ".join(settings)))
     return engine

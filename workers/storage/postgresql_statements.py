@@ -179,9 +179,9 @@ class PostgresqlStatements:
         if len(self._text_parameters) >= MAX_CACHED_STATEMENTS:
             self._text_parameters.clear()
         known = self._text_parameters.setdefault(statement, set())
-        found = _PARAMETER_NUMBER.search(message)
-        if found and int(found[1]) not in known:
-            known.add(int(found[1]))
+        match = _PARAMETER_NUMBER.search(message)
+        if match and int(match[1]) not in known:
+            known.add(int(match[1]))
             self._has_new_cast = True
 
 

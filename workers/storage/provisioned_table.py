@@ -66,8 +66,8 @@ class TableScanResult(NamedTuple):
     def add_page(self, page: ScannedPage) -> None:
         """Add a page's record ids and row checksums to the scan result."""
         self.record_ids.update(page.record_ids)
-        for number, said in zip(page.record_ids, page.checksums, strict=True):
-            self.checksums[number] = combine_checksums(self.checksums.get(number, 0), said)
+        for number, checksum in zip(page.record_ids, page.checksums, strict=True):
+            self.checksums[number] = combine_checksums(self.checksums.get(number, 0), checksum)
 
 
 class ProvisionedTable:
@@ -78,11 +78,11 @@ class ProvisionedTable:
 
     def __init__(self, connection: Connection, name: str) -> None:
         inspector = inspect(connection)
-        columns = [_canonical_column_name(each["name"]) for each in inspector.get_columns(name)]
+        columns = [_canonical_column_name(item["name"]) for item in inspector.get_columns(name)]
         identity = list(inspector.get_pk_constraint(name)["constrained_columns"])
         unique = [
-            [_canonical_column_name(column) for column in each["column_names"] if column]
-            for each in inspector.get_unique_constraints(name)
+            [_canonical_column_name(column) for column in item["column_names"] if column]
+            for item in inspector.get_unique_constraints(name)
         ]
         key = RECORD_KEY_COLUMNS.get(name) or next(iter(unique), None) or identity
         if name == "address" and "ip_addr" in columns:  # Kamailio's table
@@ -96,13 +96,13 @@ class ProvisionedTable:
         self.is_unique = name not in RECORD_KEY_COLUMNS
         self.primary_key = identity
         # An auto-increment id differs between databases, so it is not replicated.
-        self.columns = [each for each in columns if each in key or each not in identity]
-        self._key_column_indexes = [self.columns.index(each) for each in self.key_columns]
+        self.columns = [item for item in columns if item in key or item not in identity]
+        self._key_column_indexes = [self.columns.index(item) for item in self.key_columns]
         self._table: TableClause = table_clause(name, *map(column, columns))
         c = self._table.c
-        self._select_rows = select(*(c[each] for each in (*identity, *self.columns)))
+        self._select_rows = select(*(c[item] for item in (*identity, *self.columns)))
         self._row_match_condition = and_(
-            *(c[each] == bindparam(f"{KEY_PARAM_PREFIX}{each}") for each in identity)
+            *(c[item] == bindparam(f"{KEY_PARAM_PREFIX}{item}") for item in identity)
         )
 
     def record_key_of_row(self, values: Sequence[Any]) -> list[str]:
@@ -141,7 +141,7 @@ class ProvisionedTable:
         pages: dict[int, ScannedPage],
         result: TableScanResult,
     ) -> None:
-        doubtful = set(result.record_ids)
+        seen_ids = set(result.record_ids)
         for page_number, page_rows in groupby(self._iter_raw_rows(connection), self._page_number):
             rows = list(page_rows)
             # Hash the repr, because -1 and -2 have the same hash and PostgreSQL arrays and JSON
@@ -150,7 +150,7 @@ class ProvisionedTable:
             if page is not None and page.content_hash == content_hash:
                 pages[page_number] = page
                 # Without a unique key, a record may also have rows in other pages.
-                if self.is_unique and (not doubtful or doubtful.isdisjoint(page.record_ids)):
+                if self.is_unique and (not seen_ids or seen_ids.isdisjoint(page.record_ids)):
                     continue
             else:
                 page = pages[page_number] = self._checksum_page(
@@ -165,10 +165,10 @@ class ProvisionedTable:
         self, content_hash: int, rows: Sequence[Sequence[Any]], keys: dict[int, list[str]]
     ) -> ScannedPage:
         values = [self._split_row(row).values for row in rows]
-        names = [self.record_key_of_row(each) for each in values]
+        names = [self.record_key_of_row(value) for value in values]
         record_ids = [record_id_for_key(self.name, key) for key in names]
         keys.update(zip(record_ids, names, strict=True))
-        sums = [row_checksum(self.columns, each) for each in values]
+        sums = [row_checksum(self.columns, value) for value in values]
         return ScannedPage(content_hash, array("Q", record_ids), array("Q", sums))
 
     def iter_rows(self, connection: Connection) -> Iterator[ProvisionedRow]:
@@ -203,14 +203,14 @@ class ProvisionedTable:
         self, connection: Connection, keys: Sequence[list[str]]
     ) -> dict[int, list[ProvisionedRow]]:
         """Return the rows of the records with these keys, by record id."""
-        wanted = {record_id_for_key(self.name, key) for key in keys}
+        record_ids = {record_id_for_key(self.name, key) for key in keys}
         first = self._table.c[self.key_columns[0]]
         query = self._select_rows.where(first.in_(sorted({key[0] for key in keys})))
         found: dict[int, list[ProvisionedRow]] = defaultdict(list)
         for row in map(self._split_row, connection.execute(query)):
             if (
                 number := record_id_for_key(self.name, self.record_key_of_row(row.values))
-            ) in wanted:
+            ) in record_ids:
                 found[number].append(row)
         return found
 
@@ -232,18 +232,18 @@ class ProvisionedTable:
         old: list[dict[str, Any]] = []
         changed: list[dict[str, Any]] = []
         new: list[dict[str, Any]] = []
-        for here, wanted in records:
-            told = [{name: row[at] for at, name in shared} for row in wanted]
+        for local_rows, peer_rows in records:
+            inserts = [{name: row[at] for at, name in shared} for row in peer_rows]
             names = [
                 {
                     KEY_PARAM_PREFIX + name: value
-                    for name, value in zip(self.primary_key, each.primary_key, strict=True)
+                    for name, value in zip(self.primary_key, item.primary_key, strict=True)
                 }
-                for each in here
+                for item in local_rows
             ]
-            changed += [name | row for name, row in zip(names, told, strict=False)]
-            old += names[len(told) :]
-            new += told[len(names) :]
+            changed += [name | row for name, row in zip(names, inserts, strict=False)]
+            old += names[len(inserts) :]
+            new += inserts[len(names) :]
         if old:  # delete first, to free unique values
             connection.execute(delete_from(self._table).where(self._row_match_condition), old)
         if changed:

@@ -220,8 +220,8 @@ class ProvisioningSyncState:
         ):
             self._record_ids_to_recheck[name] = gone
             changed = [number for number in changed if number in seen.checksums]
-        for some in split_into_write_chunks(changed):
-            keys = self._update_states(name, some, seen, now_ms)
+        for chunk in split_into_write_chunks(changed):
+            keys = self._update_states(name, chunk, seen, now_ms)
             self._changes.setdefault(name, []).extend(keys)
         self._never_scanned.discard(name)
         self._last_scan_pages[name] = pages  # stored last, so that a failed scan is repeated
@@ -320,10 +320,12 @@ class ProvisioningSyncState:
         # records in an average bucket
         full = 1 + sum(map(len, self.known.tables.values())) // BUCKETS
         at_once = min(max(RECORDS_PER_QUERY // full, 1), RECORDS_PER_QUERY // 2)
-        for some in split_into_write_chunks(
+        for chunk in split_into_write_chunks(
             list(self.known.differing_buckets(peer_checksums, first_bucket)), at_once
         ):
-            found = self.read_database.run_in_transaction(partial(self._read_buckets, buckets=some))
+            found = self.read_database.run_in_transaction(
+                partial(self._read_buckets, buckets=chunk)
+            )
             for bucket in sorted(found):
                 if size >= MESSAGE_BYTES:
                     return self._make_response(records, bucket)
@@ -339,7 +341,7 @@ class ProvisioningSyncState:
         return self._make_response(records, 0)
 
     def _make_response(self, records: list[ProvisionedRecord], next_bucket: int) -> RowSyncResponse:
-        columns = {each: self.tables[each].columns for each in {r.table for r in records}}
+        columns = {item: self.tables[item].columns for item in {r.table for r in records}}
         return RowSyncResponse(columns, records, next_bucket)
 
     def _read_buckets(
@@ -356,15 +358,15 @@ class ProvisioningSyncState:
             if name in self.tables:
                 keys[name].append(orjson.loads(key))
         found: dict[int, list[ProvisionedRecord]] = defaultdict(list)
-        for name, some in keys.items():
+        for name, table_keys in keys.items():
             table = self.tables[name]
-            rows = table.fetch_records(connection, some)
-            for key in some:
+            rows = table.fetch_records(connection, table_keys)
+            for key in table_keys:
                 number = record_id_for_key(name, key)
                 state = self.known.tables[name].get(number)
-                here = rows.get(number, [])
-                if state is not None and state.here == table.record_checksum(here):
-                    values = [list(row.values) for row in here]
+                record_rows = rows.get(number, [])
+                if state is not None and state.here == table.record_checksum(record_rows):
+                    values = [list(row.values) for row in record_rows]
                     record = ProvisionedRecord(name, key, state.version, state.told, values)
                     found[record_bucket_index(number)].append(record)
         return found
@@ -374,16 +376,16 @@ class ProvisioningSyncState:
 
         Return the keys of the changed records by table.
         """
-        wanted: dict[str, list[ProvisionedRecord]] = defaultdict(list)
+        records_by_table: dict[str, list[ProvisionedRecord]] = defaultdict(list)
         for record in response.records:
             number = record_id_for_key(record.table, record.key)
             if record.table in self.tables and self.known.needs_update(
                 record.table, number, record.version, record.checksum
             ):
-                wanted[record.table].append(record)
-        for name, records in wanted.items():
-            for some in split_into_write_chunks(records, ROWS_PER_PAGE // 2):
-                self._apply_records(self.tables[name], response.columns[name], some)
+                records_by_table[record.table].append(record)
+        for name, records in records_by_table.items():
+            for chunk in split_into_write_chunks(records, ROWS_PER_PAGE // 2):
+                self._apply_records(self.tables[name], response.columns[name], chunk)
         return self._pop_changes()
 
     def _apply_records(
@@ -396,8 +398,8 @@ class ProvisioningSyncState:
             )
         except SqlStatementRejected as error:
             if len(records) > 1:
-                for each in records:
-                    self._apply_records(table, columns, [each])
+                for record in records:
+                    self._apply_records(table, columns, [record])
             else:
                 self._log_not_replicated(
                     table.name, record_id_for_key(table.name, records[0].key), error
@@ -421,12 +423,12 @@ class ProvisioningSyncState:
         records: Sequence[ProvisionedRecord],
     ) -> list[tuple[str, list[str], ProvisionedRecordState]]:
         keys = [record.key for record in records]
-        here = table.fetch_records(connection, keys)
+        local_rows = table.fetch_records(connection, keys)
         pairs: list[tuple[list[ProvisionedRow], list[list[Any]]]] = []
         taken = []
         for record in records:
             number = record_id_for_key(table.name, record.key)
-            rows, state = here.get(number, []), self.known.tables[table.name].get(number)
+            rows, state = local_rows.get(number, []), self.known.tables[table.name].get(number)
             # otherwise it was just changed locally
             if table.record_checksum(rows) == (state.here if state else 0):
                 pairs.append((rows, record.rows))
@@ -487,11 +489,11 @@ def _read_change_token(connection: Connection, tables: list[str]) -> Any:
         rows = connection.execute(_UPDATE_TIMES_QUERY, {"tables": tables}).all()
         return rows if not any(row.is_new for row in rows) else time.monotonic()
     if dialect_family(connection.dialect) == "postgresql":
-        there = inspect(connection).get_table_names()
+        existing = inspect(connection).get_table_names()
         sums = [
             f"SELECT '{name}', sum(hashtextextended(row::text, 0)) FROM \"{name}\" AS row"
             for name in tables
-            if name in there
+            if name in existing
         ]
         return connection.exec_driver_sql(" UNION ALL ".join(sums)).all() if sums else []
     names = ", ".join(f"`{name}`" for name in tables)
@@ -665,7 +667,7 @@ class ProvisioningSyncThread:
 
     def _on_message(self, node: int, message: bytes) -> None:
         try:
-            kind, mark, said = decode(message)
+            kind, mark, content = decode(message)
         except ValueError as error:
             self._log.debug("invalid table replication message", node=node, reason=error)
             return
@@ -675,18 +677,20 @@ class ProvisioningSyncThread:
                 self._log.error("node replicates different tables", node=node)
             return
         self._mismatched_nodes.discard(node)
-        if kind == ROOT_ANNOUNCEMENT and isinstance(said, int):
-            self._peer_root_hashes[node] = said
+        if kind == ROOT_ANNOUNCEMENT and isinstance(content, int):
+            self._peer_root_hashes[node] = content
             self._sync_if_different(node)
-        elif kind == SYNC_REQUEST and isinstance(said, tuple):
+        elif kind == SYNC_REQUEST and isinstance(content, tuple):
             self._post_to_loop(
                 (
                     node,
-                    encode_sync_response(self._tables_hash, self._rows.build_sync_response(*said)),
+                    encode_sync_response(
+                        self._tables_hash, self._rows.build_sync_response(*content)
+                    ),
                 )
             )
-        elif isinstance(said, RowSyncResponse):
-            self._on_sync_response(node, said)
+        elif isinstance(content, RowSyncResponse):
+            self._on_sync_response(node, content)
 
     def _sync_if_different(self, node: int) -> None:
         """Request a peer's provisioned rows if its overall checksum differs from this node's.
@@ -726,7 +730,7 @@ class ProvisioningSyncThread:
         if changes:
             self._next_announce_at = 0.0
 
-    def _report_changes(self, event: str, changes: ChangedKeys, **more: Any) -> None:
+    def _report_changes(self, event: str, changes: ChangedKeys, **fields: Any) -> None:
         counts = {table: len(keys) for table, keys in changes.items()}
-        self._log.info(event, **more, **counts)
+        self._log.info(event, **fields, **counts)
         self._post_to_loop(changes)

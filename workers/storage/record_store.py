@@ -27,7 +27,7 @@ CONNECT_TIMEOUT_S: Final = 2
 # below [workers] hang_seconds, so a hung store does not get the process killed
 CALL_TIMEOUT_S: Final = 4
 
-Result = TypeVar("Result")
+ResultT = TypeVar("ResultT")
 
 
 class ConditionalDocumentWrite(NamedTuple):
@@ -120,7 +120,7 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
 
     # -- Shared by all backends ------------------------------------------------------------------
 
-    def run_operation(self, work: Callable[..., Result], *values: Any) -> Result:
+    def run_operation(self, operation: Callable[..., ResultT], *values: Any) -> ResultT:
         """Call a backend method, connecting if needed. Raise `DatabaseUnavailable` on failure.
 
         The call is retried on a new connection if the old one was closed while idle. A write cannot
@@ -133,16 +133,16 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
             try:
                 if not was_connected:
                     self._connect()
-                result = work(*values)
+                result = operation(*values)
                 self._count_query(time.monotonic() - began)
             except self.unavailable_exceptions as error:
                 self.last_error = store_error_text(error)
                 if was_connected and time.monotonic() < began + CONNECT_TIMEOUT_S:
                     self.drop_connection()
                     continue
-                self.on_failure(work == self.compare_and_set)
+                self.on_failure(operation == self.compare_and_set)
                 raise DatabaseUnavailable(self.last_error) from None
-            self.on_success(work == self.compare_and_set)
+            self.on_success(operation == self.compare_and_set)
             return result
 
     def _count_query(self, seconds: float) -> None:
@@ -151,10 +151,10 @@ class KeyValueLocationStore(MonitoredDatabase, ABC):
             self.counters.add(CDB_SLOW_QUERIES, seconds > SLOW_QUERY_S)
 
     def _connect(self) -> None:
-        life = self.connect()
+        run_id = self.connect()
         self._is_connected = True
-        if life != self._run_id:
-            self._run_id = life
+        if run_id != self._run_id:
+            self._run_id = run_id
             self.generation += 1
 
     def on_failure(self, changing: bool = False) -> None:

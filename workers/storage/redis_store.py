@@ -105,7 +105,7 @@ class Store(KeyValueLocationStore):
     def read_documents(self, aors: Sequence[bytes]) -> list[bytes]:
         """Return each AoR's document, or b"" if its key is missing or not a string."""
         return [
-            each or b"" for each in self._client.mget([LOCATION_KEY_PREFIX + aor for aor in aors])
+            item or b"" for item in self._client.mget([LOCATION_KEY_PREFIX + aor for aor in aors])
         ]
 
     def scan_aors(self, cursor: str) -> tuple[list[bytes], str]:
@@ -167,9 +167,9 @@ def open_redis_client(url: str) -> Any:
 
 def _master_run_id(client: Any) -> str:
     """Return the server's run_id. Raise ConnectionError if the server is a replica."""
-    told = client.info("replication")
-    if told["role"] != "master":
-        source = f"{told.get('master_host')}:{told.get('master_port')}"
+    info = client.info("replication")
+    if info["role"] != "master":
+        source = f"{info.get('master_host')}:{info.get('master_port')}"
         raise redis.ConnectionError(f"it is a read-only replica of {source}")
     return str(client.info("server")["run_id"])
 

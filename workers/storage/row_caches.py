@@ -40,7 +40,7 @@ class RowCacheInvalidator:
             number = bytes((LIST_IDS[name],))
             send_internal_message(self._child, worker, InternalMessage.RELOAD_LIST, number)
         config = self._child.config
-        read = {config.media.table, *(each.table for each in config.gateways.values())}
+        read = {config.media.table, *(gateway.table for gateway in config.gateways.values())}
         if read & {DR_GATEWAYS_TABLE if name.startswith("dr_") else name for name in changes}:
             self._gateways.request_load(StorageQuery(QueryKind.GATEWAYS, 0, 0, []))
         if USER_KEY_LENGTHS.keys() & changes.keys():
@@ -50,7 +50,7 @@ class RowCacheInvalidator:
         tables = self._child.tables.access_tables
         if tables is None:
             return
-        answers = get_subscriber_cache(self._child, tables)
+        user_cache = get_subscriber_cache(self._child, tables)
         are_usual = [
             len(key) == USER_KEY_LENGTHS[name]
             for name in USER_KEY_LENGTHS
@@ -58,10 +58,10 @@ class RowCacheInvalidator:
         ]
         # a non-standard key does not identify the user
         if len(are_usual) > MAX_SINGLE_INVALIDATIONS or not all(are_usual):
-            clear_subscriber_cache(self._child, answers)
+            clear_subscriber_cache(self._child, user_cache)
             return
         for key in self._cache_keys(changes):
-            answers.invalidate(key)
+            user_cache.invalidate(key)
 
     def _cache_keys(self, changes: ChangedKeys) -> Iterator[bytes]:
         for user, domain in changes.get("subscriber", ()):

@@ -15,7 +15,7 @@ from proxy.storage import statements
 WRITE_CHUNK_ROWS: Final = 500  # rows per statement
 DELETE_CHUNK_ROWS: Final = 50  # smaller, because each delete is a separate round trip
 
-Item = TypeVar("Item")
+RowT = TypeVar("RowT")
 
 
 class BulkRowUpserter:
@@ -29,8 +29,8 @@ class BulkRowUpserter:
 
     def upsert_rows(self, connection: Connection, rows: Sequence[Row]) -> None:
         """Insert the rows, or update the existing rows with the same keys."""
-        for some in split_into_write_chunks(rows):
-            connection.exec_driver_sql(self._sql, [self._row_to_tuple(row) for row in some])
+        for chunk in split_into_write_chunks(rows):
+            connection.exec_driver_sql(self._sql, [self._row_to_tuple(row) for row in chunk])
 
 
 class BulkContactRefresher:
@@ -49,15 +49,15 @@ class BulkContactRefresher:
         committed.
         """
         counted = 0
-        for some in split_into_write_chunks(rows):
-            values = [self._row_to_tuple(row) for row in some]
+        for chunk in split_into_write_chunks(rows):
+            values = [self._row_to_tuple(row) for row in chunk]
             counted += connection.exec_driver_sql(self._sql, values).rowcount
         return counted == self._rowcount_per_row * len(rows)
 
 
 def split_into_write_chunks(
-    rows: Sequence[Item], count: int = WRITE_CHUNK_ROWS
-) -> Iterator[Sequence[Item]]:
+    rows: Sequence[RowT], count: int = WRITE_CHUNK_ROWS
+) -> Iterator[Sequence[RowT]]:
     """Split rows into chunks that even a slow database handles within seconds."""
     for start in range(0, len(rows), count):
         yield rows[start : start + count]
@@ -70,8 +70,8 @@ def dialect_family(dialect: Dialect) -> str:
 
 def _compile_positional(statement: ClauseElement, dialect: Dialect) -> tuple[str, list[str]]:
     """Compile a statement and return its SQL text and its parameter names in order."""
-    made = statement.compile(dialect=dialect)
-    names = getattr(made, "positiontup", None)
+    compiled = statement.compile(dialect=dialect)
+    names = getattr(compiled, "positiontup", None)
     if not names:
         raise ValueError(f"{dialect.driver} does not support positional parameters")
-    return str(made), list(names)
+    return str(compiled), list(names)

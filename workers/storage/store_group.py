@@ -29,12 +29,12 @@ class MirroredDatabase:
     @property
     def pending_write_count(self) -> int:
         """The number of records that have yet to be written to this database."""
-        return sum(len(each.pending) for each in self.mirrors)
+        return sum(len(mirror.pending) for mirror in self.mirrors)
 
     @property
     def is_up_to_date(self) -> bool:
         """True if all tables are in sync and nothing is pending."""
-        return all(each.is_in_sync and not each.pending for each in self.mirrors)
+        return all(mirror.is_in_sync and not mirror.pending for mirror in self.mirrors)
 
     @property
     def is_unusable(self) -> bool:
@@ -58,17 +58,18 @@ class DatabaseGroup:
     """
 
     def __init__(
-        self, stores: list[MirroredDatabase], policy: str, log: Log, loaded: set[int]
+        self, stores: list[MirroredDatabase], policy: str, log: Log, loaded_tables: set[int]
     ) -> None:
         self.stores = stores
         self.policy = policy
         self.log = log
-        self.loaded = loaded  # ids of the tables that have been loaded from any database
+        # ids of the tables that have been loaded from any database
+        self.loaded_tables = loaded_tables
         self.active: list[MirroredDatabase] = []
 
     def mirrors_any_table(self, tables: set[int]) -> bool:
         """Return True if any of these tables is mirrored to this group."""
-        return any(each.table_id in tables for store in self.stores for each in store.mirrors)
+        return any(mirror.table_id in tables for store in self.stores for mirror in store.mirrors)
 
     @property
     def is_down(self) -> bool:
@@ -81,18 +82,18 @@ class DatabaseGroup:
 
     def select_active_databases(self) -> None:
         """Choose the databases that receive writes and sync them with the in-memory tables."""
-        wanted: list[MirroredDatabase] = []
+        active: list[MirroredDatabase] = []
         for store in self.databases_by_preference():
             if store.database.is_writable() and self._try_activate(store):
-                wanted.append(store)
+                active.append(store)
                 if self.policy != "parallel":
                     break
         for store in self.stores:
-            if store not in wanted and wanted and self.policy != "parallel":
-                for each in store.mirrors:
-                    each.enter_standby()
-        self.active = wanted
-        if not wanted:
+            if store not in active and active and self.policy != "parallel":
+                for mirror in store.mirrors:
+                    mirror.enter_standby()
+        self.active = active
+        if not active:
             self._load_from_read_only()
 
     def _load_from_read_only(self) -> None:
@@ -100,27 +101,30 @@ class DatabaseGroup:
         for store in self.stores:
             if not store.database.is_read_only or not store.database.is_available():
                 continue
-            for each in store.mirrors:
-                if each.table_id not in self.loaded and each.retry_at <= time.monotonic():
+            for mirror in store.mirrors:
+                if (
+                    mirror.table_id not in self.loaded_tables
+                    and mirror.retry_at <= time.monotonic()
+                ):
                     with suppress(DatabaseUnavailable):
-                        self._load(each)
+                        self._load(mirror)
 
     def _load(self, mirror: MirroredTable[Any]) -> None:
         changed = mirror.reconcile_with_database()
-        self.loaded.add(mirror.table_id)
+        self.loaded_tables.add(mirror.table_id)
         names = {"table": mirror.table_name, "database": mirror.name}
         self.log.info("rows loaded", **names, records=changed)
 
     def _try_activate(self, store: MirroredDatabase) -> bool:
-        for each in store.mirrors:
-            if each.is_in_sync and store in self.active:
+        for mirror in store.mirrors:
+            if mirror.is_in_sync and store in self.active:
                 continue
-            if each.retry_at > time.monotonic():
+            if mirror.retry_at > time.monotonic():
                 continue
             try:
-                self._synchronize(each)
+                self._synchronize(mirror)
             except DatabaseUnavailable:
-                if store.requires_table(each):
+                if store.requires_table(mirror):
                     return False
         return True
 
@@ -136,12 +140,12 @@ class DatabaseGroup:
 
     def continue_rescan(self) -> bool:
         """Run one step of rereading the databases after an outage; True if more remains."""
-        more = False
+        has_more = False
         for store in self.active:
-            for each in store.mirrors:
+            for mirror in store.mirrors:
                 with suppress(DatabaseUnavailable):
-                    more = each.continue_rescan() or more
-        return more
+                    has_more = mirror.continue_rescan() or has_more
+        return has_more
 
     def poll_remote_changes(self, now: float) -> None:
         """Load the changes that other nodes have made in the databases that are in use.
@@ -149,11 +153,11 @@ class DatabaseGroup:
         Each table is polled at its own interval.
         """
         for store in self.active:
-            for each in store.mirrors:
-                if each.is_in_sync and now >= each.next_poll_at:
-                    each.next_poll_at = now + each.poll_interval_s
+            for mirror in store.mirrors:
+                if mirror.is_in_sync and now >= mirror.next_poll_at:
+                    mirror.next_poll_at = now + mirror.poll_interval_s
                     with suppress(DatabaseUnavailable):
-                        each.poll_remote_changes()
+                        mirror.poll_remote_changes()
 
     def flush(self, table_id: int, queued_until: int) -> bool:
         """Write the pending changes of an in-memory table to the databases that are in use.
@@ -162,14 +166,14 @@ class DatabaseGroup:
         """
         written = bool(self.active)
         for store in self.active:
-            for each in store.mirrors:
-                if each.table_id != table_id or not each.is_in_sync:
+            for mirror in store.mirrors:
+                if mirror.table_id != table_id or not mirror.is_in_sync:
                     continue
                 try:
-                    each.flush()
-                    each.record_written_until_time(queued_until)
+                    mirror.flush()
+                    mirror.record_written_until_time(queued_until)
                 except DatabaseUnavailable:
-                    written = written and not store.requires_table(each)
+                    written = written and not store.requires_table(mirror)
         if written:
             return True
         left = [store for store in self.active if not store.is_unusable]

@@ -27,9 +27,9 @@ BURST_THRESHOLD: Final = 500  # individual lookups within PERIOD_S that trigger 
 BURST_WINDOW_S: Final = 10.0
 ROWS_PER_PAGE: Final = 1_000
 # share of the cache for users; the rest is for aliases and negative entries
-MAX_CACHE_SHARE: Final = 3 / 4
+MAX_CACHE_FRACTION: Final = 3 / 4
 # minimum interval between preloads, as a share of the cache TTL
-PRELOAD_INTERVAL_SHARE: Final = 3 / 4
+PRELOAD_INTERVAL_FRACTION: Final = 3 / 4
 
 _id: Final = schema.subscriber.c.id
 _SELECT_PAGE: Final = (
@@ -64,13 +64,13 @@ class SubscriberPreloader:
     def _start_preload(self, now: float) -> None:
         """Start a preload if all users fit into the cache and `[auth] use_domain` is on."""
         auth, tables = self.child.config.auth, self.child.tables.access_tables
-        self.next_preload_at = now + auth.cache_ttl * PRELOAD_INTERVAL_SHARE
+        self.next_preload_at = now + auth.cache_ttl * PRELOAD_INTERVAL_FRACTION
         if tables is None or not auth.enabled or not auth.use_domain:
             return
         self.cache: UserCache = build_query_cache(auth, tables)
         try:
             if not self.databases.fetch_rows(
-                _SELECT_OVERFLOW_ROW, room=int(tables.answers.capacity * MAX_CACHE_SHARE)
+                _SELECT_OVERFLOW_ROW, room=int(tables.answers.capacity * MAX_CACHE_FRACTION)
             ):
                 self.last_row_id = 0
         except (DatabaseUnavailable, SqlStatementRejected):

@@ -99,7 +99,7 @@ def parse_user_at_domain(user: str, domains: Sequence[str]) -> tuple[str, str]:
 
 @lru_cache(maxsize=1_024)
 def _canonical_domain(domain: str, domains: tuple[str, ...]) -> str:
-    ours = Domains([each.encode() for each in domains])
+    ours = Domains([item.encode() for item in domains])
     local_domain = ours.local_domain_for_host(domain.lower().encode())
     return (local_domain or normalize_domain(domain.encode())).decode()
 
@@ -113,21 +113,21 @@ def add_user(
     """
     user = with_password(name, domain, realm, password, store_plaintext)
 
-    def work(connection: Connection) -> list[str]:
+    def operation(connection: Connection) -> list[str]:
         if write_users(connection, [user], store_plaintext) == [WriteOutcome.ADDED]:
             return [f"{name}@{domain} added"]
         return [f"{name}@{domain} has a new password"]
 
-    return run_in_db_transaction(url, work)[0]
+    return run_in_db_transaction(url, operation)[0]
 
 
 def remove_user(url: str, name: str, domain: str) -> bool:
     """Delete a user with its `dbaliases` and `uri` rows. Return False if there is none."""
 
-    def work(connection: Connection) -> list[str]:
+    def operation(connection: Connection) -> list[str]:
         return [] if delete_user(connection, name, domain) is None else [name]
 
-    return len(run_in_db_transaction(url, work)) > 0
+    return len(run_in_db_transaction(url, operation)) > 0
 
 
 def with_password(
@@ -208,7 +208,8 @@ class _WritePlanner:
     ) -> None:
         self._connection, self._needs_plaintext = connection, needs_plaintext
         types = {
-            each["name"]: each["type"] for each in inspect(connection).get_columns("subscriber")
+            column["name"]: column["type"]
+            for column in inspect(connection).get_columns("subscriber")
         }
         # Other schema versions lack some of the credential columns.
         self._blank_credentials = {
@@ -329,14 +330,14 @@ def _normalize_domain_column(domain: Any) -> str:
 def list_subscribers(url: str) -> list[str]:
     """Return all subscribers as user@domain, sorted by domain and name."""
 
-    def work(connection: Connection) -> list[str]:
+    def operation(connection: Connection) -> list[str]:
         rows = connection.execute(select(_subscriber_columns.username, _subscriber_columns.domain))
         found = sorted(
             (normalize_domain(f"{domain}".encode()).decode(), name) for name, domain in rows
         )
         return [f"{name}@{domain}" for domain, name in found]
 
-    return run_in_db_transaction(url, work)
+    return run_in_db_transaction(url, operation)
 
 
 def _user_condition(name: str, domain: str) -> ColumnElement[bool]:
@@ -354,7 +355,7 @@ def _conflicting_username(connection: Connection, name: str, domain: str) -> str
     found = connection.execute(
         select(_subscriber_columns.username).where(_user_condition(name, domain))
     ).scalars()
-    names = [(column_to_field(each) or b"").decode("utf-8", "replace") for each in found]
+    names = [(column_to_field(item) or b"").decode("utf-8", "replace") for item in found]
     return names[0] if names and name not in names else ""
 
 

@@ -41,7 +41,7 @@ class RequiredTableCheck:
         from it once its table can be read.
         """
         failed = {kind: TABLES_BY_QUERY[kind] for kind in failed_queries & TABLES_BY_QUERY.keys()}
-        tables = {each.name: each for each in (*self._required_tables(), *failed.values())}
+        tables = {item.name: item for item in (*self._required_tables(), *failed.values())}
         is_known = [*tables] == self._checked_tables
         self._checked_tables = [*tables]
         delay = 0.0 if failed or self.missing else CHECK_INTERVAL_S - RECHECK_INTERVAL_S

@@ -73,7 +73,8 @@ class StreamsProcess:
         """Build the handshake driver from the configuration; may raise CertificateError."""
         assert child.stream_tables is not None
         encrypts = any(
-            TRANSPORT_SPECS[each.transport].is_secure for each in child.stream_tables.listeners
+            TRANSPORT_SPECS[listener.transport].is_secure
+            for listener in child.stream_tables.listeners
         )
         config = child.config
         if not encrypts:
@@ -119,10 +120,10 @@ class StreamsProcess:
 
     def prepare_reload(self, child: ChildProcessContext) -> Commit:
         """Prepare a configuration reload and return its commit function. Connections stay open."""
-        greeter, bounds = self.build_handshaker(child), build_stream_limits(child.config)
+        handshaker, bounds = self.build_handshaker(child), build_stream_limits(child.config)
 
         def commit() -> None:
-            self.loop.handshaker = greeter
+            self.loop.handshaker = handshaker
             self.loop.admission.limits = bounds
             self.tls_file_states = stat_tls_files(child.config)
             self.update_cert_days_left()

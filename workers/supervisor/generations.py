@@ -19,7 +19,7 @@ from workers.runtime.child import BOOT_DEADLINE_S, ChildSpec
 from workers.runtime.log_levels import FIRST_WORKER_ROW
 from workers.settings.value_types import Endpoint
 from workers.supervisor.slots import (
-    FOREVER,
+    NO_DEADLINE,
     ChildProcesses,
     ChildSlot,
     WorkerGeneration,
@@ -62,9 +62,9 @@ class WorkerGenerations:
         self._system = system
         self._slots = children.slots
         self._spawn = spawn
-        *self.leaving, self.serving = children.generations
+        *self.draining, self.serving = children.generations
         self.incoming: WorkerGeneration | None = None
-        self.last_generation_number = max(each.number for each in children.generations)
+        self.last_generation_number = max(generation.number for generation in children.generations)
         self.target_count = len(self.serving.slots)
         self._is_handover_held = False
         self.failure = ""  # why the last incoming generation was abandoned
@@ -74,7 +74,7 @@ class WorkerGenerations:
     @property
     def all_generations(self) -> list[WorkerGeneration]:
         """All generations: draining, serving and incoming."""
-        return [*self.leaving, self.serving, *([self.incoming] if self.incoming else [])]
+        return [*self.draining, self.serving, *([self.incoming] if self.incoming else [])]
 
     @property
     def can_start_generation(self) -> bool:
@@ -84,12 +84,14 @@ class WorkerGenerations:
         that enough worker slots are free.
         """
         has_free_slots = (
-            MAX_WORKER_SLOTS - sum(len(each.slots) for each in self.all_generations) >= MAX_WORKERS
+            MAX_WORKER_SLOTS
+            - sum(len(all_generation.slots) for all_generation in self.all_generations)
+            >= MAX_WORKERS
         )
         return (
             self.incoming is None
             and has_free_slots
-            and len(self.leaving) < MAX_DRAINING_GENERATIONS
+            and len(self.draining) < MAX_DRAINING_GENERATIONS
         )
 
     @property
@@ -111,15 +113,15 @@ class WorkerGenerations:
         return all(
             worker_table.phase(slot.index) is WorkerPhase.EMPTY
             and worker_table.acknowledged_version(slot.index) >= self.serving.version
-            for each in self.all_generations
-            for slot in each.running_slots
+            for all_generation in self.all_generations
+            for slot in all_generation.running_slots
         )
 
     def next_deadline(self, now: float) -> float:
         """Return the latest time at which `tick` must be called again."""
         if self.incoming is not None:
             return now + HANDOVER_POLL_S
-        return now + DRAIN_POLL_S if self.leaving else FOREVER
+        return now + DRAIN_POLL_S if self.draining else NO_DEADLINE
 
     # -- starting a generation ---------------------------------------------------------------------
 
@@ -145,8 +147,8 @@ class WorkerGenerations:
             raise
         spec = self.serving.slots[0].spec
         slots = [
-            create_worker_slot(spec, place, number, index)
-            for index, place in enumerate(worker_indexes)
+            create_worker_slot(spec, worker_index, number, index)
+            for index, worker_index in enumerate(worker_indexes)
         ]
         incoming = WorkerGeneration(
             number, endpoints, slots, WorkerGenerationState.PREPARING, now + BOOT_DEADLINE_S
@@ -167,17 +169,23 @@ class WorkerGenerations:
             self._spawn(slot)
 
     def _free_worker_indexes(self, count: int) -> list[int]:
-        taken = {slot.index for each in self.all_generations for slot in each.slots}
+        taken = {
+            slot.index for all_generation in self.all_generations for slot in all_generation.slots
+        }
         return [index for index in range(MAX_WORKER_SLOTS) if index not in taken][:count]
 
     def _endpoints_in_use(self) -> set[Endpoint]:
-        return {endpoint for each in self.all_generations for endpoint in each.endpoints}
+        return {
+            endpoint
+            for all_generation in self.all_generations
+            for endpoint in all_generation.endpoints
+        }
 
     def abandon_new_generation(self, reason: str) -> None:
         """Give up the new generation of workers that is starting; the serving workers continue."""
         incoming = self.incoming
         assert incoming is not None
-        self.leaving.append(incoming)
+        self.draining.append(incoming)
         self.incoming, self.failure, self.target_count = None, reason, len(self.serving.slots)
         incoming.endpoints = ()
         self._log.error("new workers aborted", generation=incoming.number, reason=reason)
@@ -192,31 +200,35 @@ class WorkerGenerations:
         Do nothing if the hand-over has already started.
         """
         old, incoming = self.serving, self.incoming
-        if incoming is None or incoming.step is not WorkerGenerationState.PREPARING:
+        if incoming is None or incoming.state is not WorkerGenerationState.PREPARING:
             return
         new_endpoints = set(incoming.endpoints)
         for slot in old.slots:
             dropped_listeners = [
-                number for number, one in enumerate(old.endpoints) if one not in new_endpoints
+                number
+                for number, endpoint in enumerate(old.endpoints)
+                if endpoint not in new_endpoints
             ]
-            slot.leaving, slot.respawn_at = True, None
+            slot.is_expected_to_exit, slot.respawn_at = True, None
             self._worker_table.set_retained_listeners(
                 slot.index, sum(1 << number for number in dropped_listeners)
             )
             self._worker_table.set_command(slot.index, WorkerCommand.DRAIN)
-        for each in self.leaving:
+        for item in self.draining:
             reused_listeners = [
-                number for number, one in enumerate(each.endpoints) if one in new_endpoints
+                number
+                for number, endpoint in enumerate(item.endpoints)
+                if endpoint in new_endpoints
             ]
-            for slot in each.slots:
+            for slot in item.slots:
                 listeners = self._worker_table.retained_listeners(slot.index)
                 for number in reused_listeners:
                     listeners &= ~(1 << number)
                 self._worker_table.set_retained_listeners(slot.index, listeners)
         for slot in incoming.slots:
-            slot.ever_up = True  # no way back now: a worker that exits is restarted
+            slot.was_ever_ready = True  # no way back now: a worker that exits is restarted
         incoming.version = self.publish_worker_commands()
-        incoming.step = WorkerGenerationState.TAKING_OVER
+        incoming.state = WorkerGenerationState.TAKING_OVER
         incoming.deadline = self._system.now() + HANDOVER_TIMEOUT_S
 
     def _complete_handover(self, now: float, command: WorkerCommand = WorkerCommand.SERVE) -> None:
@@ -231,9 +243,9 @@ class WorkerGenerations:
         self._resources.store_sockets_in_systemd()
         ringing_s = self._resources.config.limits.timer_c_seconds
         deadline = now + ringing_s + DRAIN_MARGIN_S
-        self.leaving.append(old)
-        old.step, old.deadline = WorkerGenerationState.DRAINING, deadline
-        new.step, new.deadline = WorkerGenerationState.SERVING, FOREVER
+        self.draining.append(old)
+        old.state, old.deadline = WorkerGenerationState.DRAINING, deadline
+        new.state, new.deadline = WorkerGenerationState.SERVING, NO_DEADLINE
         self.serving, self.incoming = new, None
         self._log.notice("workers serving", generation=new.number, workers=len(new.slots))
 
@@ -249,9 +261,9 @@ class WorkerGenerations:
         if incoming is not None:
             self._advance_incoming(incoming, now)
         elif not self.can_start_generation:
-            self.leaving[0].deadline = min(self.leaving[0].deadline, now)
-        for each in list(self.leaving):
-            self._advance_draining(each, now)
+            self.draining[0].deadline = min(self.draining[0].deadline, now)
+        for item in list(self.draining):
+            self._advance_draining(item, now)
 
     def apply_target_worker_count(self) -> None:
         """Start a new generation if the requested worker count differs from the current one."""
@@ -274,7 +286,7 @@ class WorkerGenerations:
         self.target_count = max(1, min(self.target_count + delta, MAX_WORKERS))
 
     def _advance_incoming(self, generation: WorkerGeneration, now: float) -> None:
-        if generation.step is WorkerGenerationState.TAKING_OVER:
+        if generation.state is WorkerGenerationState.TAKING_OVER:
             if self._is_version_acknowledged(generation.version) or now >= generation.deadline:
                 self._complete_handover(now)
         elif self.is_new_generation_ready and not self._is_handover_held:
@@ -285,27 +297,27 @@ class WorkerGenerations:
     def _advance_draining(self, generation: WorkerGeneration, now: float) -> None:
         if not generation.running_slots:
             self._remove_generation(generation)
-        elif generation.step is WorkerGenerationState.DRAINING:
+        elif generation.state is WorkerGenerationState.DRAINING:
             phases = {self._worker_table.phase(slot.index) for slot in generation.running_slots}
             if phases == {WorkerPhase.EMPTY} or now >= generation.deadline:
                 self._begin_closing_generation(generation, now)
-        elif generation.step is WorkerGenerationState.CLOSING:
+        elif generation.state is WorkerGenerationState.CLOSING:
             if self._is_version_acknowledged(generation.version) or now >= generation.deadline:
                 self._stop_generation(generation, now)
         # abandoned, but the exit command was not sent
-        elif generation.step is not WorkerGenerationState.LEAVING:
+        elif generation.state is not WorkerGenerationState.EXITING:
             self._stop_generation(generation, now)
         elif now >= generation.deadline:
             for slot in generation.running_slots:
                 self._system.kill(slot.pid, signal.SIGKILL)
-            generation.deadline = FOREVER
+            generation.deadline = NO_DEADLINE
 
     def _begin_closing_generation(self, generation: WorkerGeneration, now: float) -> None:
         live = sum(self._worker_table.active_calls(slot.index) for slot in generation.running_slots)
         for slot in generation.running_slots:
             self._worker_table.set_command(slot.index, WorkerCommand.CLOSE)
         generation.version = self.publish_worker_commands()
-        generation.step, generation.deadline = (
+        generation.state, generation.deadline = (
             WorkerGenerationState.CLOSING,
             now + CLOSING_TIMEOUT_S,
         )
@@ -316,11 +328,11 @@ class WorkerGenerations:
 
     def _stop_generation(self, generation: WorkerGeneration, now: float) -> None:
         for slot in generation.slots:
-            slot.leaving, slot.respawn_at = True, None
+            slot.is_expected_to_exit, slot.respawn_at = True, None
             self._worker_table.set_command(slot.index, WorkerCommand.LEAVE)
         self.publish_worker_commands()
-        generation.step, generation.deadline = (
-            WorkerGenerationState.LEAVING,
+        generation.state, generation.deadline = (
+            WorkerGenerationState.EXITING,
             now + generation.slots[0].spec.shutdown_grace_s,
         )
 
@@ -335,14 +347,14 @@ class WorkerGenerations:
                 os.close(fd)
         self.publish_worker_commands()
         self._resources.close_unused_sockets(self._endpoints_in_use())
-        self.leaving.remove(generation)
+        self.draining.remove(generation)
         self._log.notice("old workers exited", generation=generation.number)
 
     # -- shutdown ----------------------------------------------------------------------------------
 
     def reject_new_requests(self, now: float) -> None:
         """Begin shutdown: make all workers reject new requests."""
-        if self.incoming is not None and self.incoming.step is WorkerGenerationState.TAKING_OVER:
+        if self.incoming is not None and self.incoming.state is WorkerGenerationState.TAKING_OVER:
             self._complete_handover(now, WorkerCommand.REFUSE)
         elif self.incoming is not None:
             self.abandon_new_generation("the server is stopping")
@@ -353,8 +365,8 @@ class WorkerGenerations:
 
     def stop_all_workers(self) -> None:
         """Tell all workers to exit because the server is stopping."""
-        for each in self.all_generations:
-            for slot in each.slots:
+        for all_generation in self.all_generations:
+            for slot in all_generation.slots:
                 self._worker_table.set_command(slot.index, WorkerCommand.LEAVE)
         self.publish_worker_commands()
 
@@ -364,13 +376,13 @@ class WorkerGenerations:
         The commands are in the shared worker table, where workers that have exited are now marked
         as gone. Return the table's new version number, which each worker acknowledges.
         """
-        for each in self.all_generations:
-            for slot in each.slots:
-                if slot.leaving and not slot.pid:
+        for all_generation in self.all_generations:
+            for slot in all_generation.slots:
+                if slot.is_expected_to_exit and not slot.pid:
                     self._worker_table.set_command(slot.index, WorkerCommand.GONE)
         version = self._worker_table.announce_change()
-        for each in self.all_generations:
-            for slot in each.running_slots:
+        for all_generation in self.all_generations:
+            for slot in all_generation.running_slots:
                 wake_child(slot)
         return version
 
@@ -381,9 +393,9 @@ class WorkerGenerations:
         """
         return all(
             self._worker_table.acknowledged_version(slot.index) >= version
-            for each in (*self.leaving, self.serving)
-            if each.step is not WorkerGenerationState.LEAVING
-            for slot in each.running_slots
+            for item in (*self.draining, self.serving)
+            if item.state is not WorkerGenerationState.EXITING
+            for slot in item.running_slots
         )
 
 
@@ -396,7 +408,11 @@ def create_worker_slot(
     generation.
     """
     return ChildSlot(
-        spec, worker_index, FIRST_WORKER_ROW + worker_index, generation=generation, number=position
+        spec,
+        worker_index,
+        FIRST_WORKER_ROW + worker_index,
+        generation=generation,
+        position_in_generation=position,
     )
 
 

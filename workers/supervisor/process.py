@@ -186,7 +186,9 @@ class Supervisor:
         )
         self._system = system
         self.generations = WorkerGenerations(resources, system, children, self._spawn)
-        self.changes = ReloadUpgradeScheduler(resources, system, self.generations, self.slots)
+        self.reload_scheduler = ReloadUpgradeScheduler(
+            resources, system, self.generations, self.slots
+        )
         self._heartbeats_checked_at = self._watchdog_pinged_at = system.now()
         # Events read from the kernel are not delivered again, so they stay queued until handled.
         self._pending_signals: deque[int] = deque()
@@ -235,7 +237,7 @@ class Supervisor:
         self._respawn_due_children(now)
         self._advance_stage(now)
         if self.lifecycle.stage is SupervisorStage.RUNNING:
-            self.changes.tick(now)
+            self.reload_scheduler.tick(now)
         self.resources.log_output.sink.flush()
 
     def _on_iteration_error(self, error: Exception) -> None:
@@ -267,7 +269,7 @@ class Supervisor:
         if self.lifecycle.stage is SupervisorStage.DRAINING:
             due.append(now + DRAIN_POLL_S)
         if self.lifecycle.stage is SupervisorStage.RUNNING:
-            due.append(self.changes.next_deadline(now))
+            due.append(self.reload_scheduler.next_deadline(now))
         if self.resources.log_output.sink.has_backlog:
             due.append(now + LOG_FLUSH_INTERVAL_S)
         return max(0.0, min(due) - now)
@@ -281,9 +283,9 @@ class Supervisor:
             self.log.notice("stopping immediately", signal=signal.Signals(signal_number).name)
             self._enter_stopping(0.0)
         elif signal_number in signals.RELOAD:
-            self.changes.queue_reload()
+            self.reload_scheduler.queue_reload()
         elif signal_number in signals.UPGRADE:
-            self.changes.queue_upgrade()
+            self.reload_scheduler.queue_upgrade()
         elif signal_number in signals.REOPEN_LOG:
             self._reopen_log()
         elif signal_number in signals.MORE_WORKERS | signals.FEWER_WORKERS:
@@ -326,7 +328,7 @@ class Supervisor:
             self.resources.service_manager.notify_ready("running")
         else:
             self.resources.service_manager.notify_stopping()
-            self.changes.kill_validation_process()
+            self.reload_scheduler.kill_validation_process()
             if stage is SupervisorStage.DRAINING:
                 self.generations.reject_new_requests(now)
             else:
@@ -349,14 +351,14 @@ class Supervisor:
     # Child exits and restarts
 
     def _on_exit(self, exit: ProcessExit, now: float) -> None:
-        slot = next((each for each in self.slots if each.pid == exit.pid), None)
-        self.changes.on_process_exit(exit)
+        slot = next((child_slot for child_slot in self.slots if child_slot.pid == exit.pid), None)
+        self.reload_scheduler.on_process_exit(exit)
         if slot is None:  # an inherited process that is not one of the supervised children
             return
         if slot.exit_deadline is not None and self.lifecycle.stage not in SHUTDOWN_STAGES:
             self._restart_after_upgrade(slot, exit)
             return
-        stopping = self.lifecycle.stage is SupervisorStage.STOPPING or slot.leaving
+        stopping = self.lifecycle.stage is SupervisorStage.STOPPING or slot.is_expected_to_exit
         stopping |= self.lifecycle.stage is SupervisorStage.DRAINING and exit.code == ExitCode.OK
         decision = decide_restart(exit, slot, stopping, now)
         self.resources.tables.slots.release_row(slot.row)
@@ -388,7 +390,7 @@ class Supervisor:
                 exit.signal is None or self.lifecycle.stage not in SHUTDOWN_STAGES
             )
             self._clear_gauges(slot)
-            if slot.leaving:
+            if slot.is_expected_to_exit:
                 self.generations.publish_worker_commands()
 
     def _restart_after_upgrade(self, slot: ChildSlot, exit: ProcessExit) -> None:
@@ -422,7 +424,7 @@ class Supervisor:
     def _spawn(self, slot: ChildSlot) -> None:
         now = self._system.now()
         slot.respawn_at = now + FORK_RETRY_S  # remains in effect if the code below fails
-        slot.up_at = slot.aborted_at = slot.exit_deadline = None
+        slot.ready_at = slot.aborted_at = slot.exit_deadline = None
         try:
             if slot.generation:
                 self.resources.tables.places.reset_phase(slot.index)
@@ -435,7 +437,7 @@ class Supervisor:
         slot.pid, slot.respawn_at = pid, None
         slot.started_at = slot.heartbeat_at = now
         slot.heartbeat = 0
-        slot.image = self.resources.program_history.program_count
+        slot.program_number = self.resources.program_history.program_count
 
     def _child_main(self, slot: ChildSlot) -> int:
         """Run a child's entry point in the forked process and return its exit status."""
@@ -456,14 +458,14 @@ class Supervisor:
         self.resources.read_ready_pids(self._ready_pids)
         for slot in self.slots:
             if slot.pid in self._ready_pids:
-                slot.up_at = slot.heartbeat_at = now
-                slot.ever_up = True
+                slot.ready_at = slot.heartbeat_at = now
+                slot.was_ever_ready = True
                 self.log.debug(
                     "process is up", what=slot.process_title, after_s=now - slot.started_at
                 )
         self._ready_pids.clear()
         if self.lifecycle.stage is SupervisorStage.STARTING and all(
-            slot.up_at for slot in self.slots
+            slot.ready_at for slot in self.slots
         ):
             self.lifecycle.stage = SupervisorStage.RUNNING
 
@@ -491,12 +493,12 @@ class Supervisor:
         for slot in self.slots:
             if not slot.pid:
                 continue
-            beat = self.resources.tables.slots.read_row(slot.row).last_heartbeat_at
-            if suspended or beat != slot.heartbeat:
-                slot.heartbeat, slot.heartbeat_at = beat, now
+            last_heartbeat_at = self.resources.tables.slots.read_row(slot.row).last_heartbeat_at
+            if suspended or last_heartbeat_at != slot.heartbeat:
+                slot.heartbeat, slot.heartbeat_at = last_heartbeat_at, now
                 slot.is_reported_slow = False
             self._kill_child_if_hung(
-                slot, now, hang_s if slot.up_at is not None else BOOT_DEADLINE_S
+                slot, now, hang_s if slot.ready_at is not None else BOOT_DEADLINE_S
             )
         self._feed_watchdog(now)
 
@@ -521,7 +523,7 @@ class Supervisor:
             )
             self.resources.tables.slots.counters(0).add(counters.HANGS)
             self._system.kill(slot.pid, signal.SIGABRT)
-        elif slot.spec.reads_sockets and slot.up_at is not None and not slot.is_reported_slow:
+        elif slot.spec.reads_sockets and slot.ready_at is not None and not slot.is_reported_slow:
             self._trace_if_slow(slot, now - slot.heartbeat_at)
 
     def _trace_if_slow(self, slot: ChildSlot, silent_s: float) -> None:

@@ -158,7 +158,7 @@ class ReloadProcedure:
             slot.process_title
             for slot in self.slots
             if slot.pid
-            and slot.image == resources.program_history.program_count
+            and slot.program_number == resources.program_history.program_count
             and resources.revision_board.get_vote(slot.row) is vote
         )
 
@@ -188,8 +188,8 @@ class ReloadProcedure:
             if (
                 changed
                 and slot.pid
-                and not slot.leaving
-                and slot.image != resources.program_history.program_count
+                and not slot.is_expected_to_exit
+                and slot.program_number != resources.program_history.program_count
             ):
                 resources.log.warning("older process keeps its settings", what=slot.process_title)
         # counted last, so the log already has the details
@@ -210,7 +210,7 @@ class ReloadProcedure:
             )
         self._publish_outcome(
             rejection_reasons=tuple(
-                each[:MAX_ERROR_LENGTH] for each in reasons[:MAX_REPORTED_ERRORS]
+                item[:MAX_ERROR_LENGTH] for item in reasons[:MAX_REPORTED_ERRORS]
             )
         )
         resources.tables.slots.counters(0).add(counters.RELOADS_REFUSED)
@@ -219,10 +219,10 @@ class ReloadProcedure:
     def _publish_outcome(self, changed: str = "", rejection_reasons: tuple[str, ...] = ()) -> None:
         """Write the result of the reload to shared memory, where `sipherd reload` reads it."""
         resources = self.resources
-        begun = ReloadOutcome.read(resources.tables.reloads).begun
+        started_count = ReloadOutcome.read(resources.tables.reloads).begun
         outcome = ReloadOutcome(
-            begun,
-            begun,
+            started_count,
+            started_count,
             resources.revision_board.committed_revision_number,
             changed,
             rejection_reasons,
@@ -254,7 +254,7 @@ def load_config_revision(running_config: Config, running_bytecode: bytes) -> Con
     # an unchanged policy may keep its existing lint errors
     if lint_errors and marshal.loads(code) == marshal.loads(running_bytecode):
         known = lint_script(code, script, file, running_config)
-        lint_errors = [each for each in lint_errors if each not in known]
+        lint_errors = [lint_error for lint_error in lint_errors if lint_error not in known]
     if lint_errors:
         raise ConfigError(lint_errors)
     script.run_self_test()

@@ -180,14 +180,14 @@ class SupervisorResources:
             os.close(old)
         slot.stop_fd = _eventfd()
 
-    def read_ready_pids(self, found: set[int]) -> None:
-        """Add the PIDs of children that have reported readiness to `found`.
+    def read_ready_pids(self, ready_pids: set[int]) -> None:
+        """Add the PIDs of children that have reported readiness to `ready_pids`.
 
         Data read from the pipe stays buffered until it has been added, so an exception loses
         nothing.
         """
-        more = True
-        while more:
+        has_more = True
+        while has_more:
             if not self._ready_pids_unread_bytes:
                 try:
                     self._ready_pids_unread_bytes = os.readv(
@@ -195,27 +195,32 @@ class SupervisorResources:
                     )
                 except BlockingIOError:
                     return
-            more = self._ready_pids_unread_bytes == len(self._ready_pids_buffer)
+            has_more = self._ready_pids_unread_bytes == len(self._ready_pids_buffer)
             starts = range(0, self._ready_pids_unread_bytes, _PID_STRUCT.size)
-            found.update(
+            ready_pids.update(
                 [_PID_STRUCT.unpack_from(self._ready_pids_buffer, start)[0] for start in starts]
             )
             self._ready_pids_unread_bytes = 0
 
-    def allocate_for_workers(self, endpoints: Iterable[Endpoint], places: list[int]) -> None:
+    def allocate_for_workers(
+        self, endpoints: Iterable[Endpoint], worker_indexes: list[int]
+    ) -> None:
         """Open the sockets and shared-memory files that a new generation of workers needs.
 
-        `places` holds the new workers' indexes in the worker table. May raise `SipherdError`.
+        `worker_indexes` holds the new workers' indexes in the worker table. May raise
+        `SipherdError`.
         """
         workers = self.config.workers
         for endpoint in endpoints:
             group = self.socket_groups.get(endpoint)
             if group is None:
-                wanted = self.config.listen.receive_buffer
-                self.socket_groups[endpoint] = open_socket_group(endpoint, len(places), wanted, [])
+                receive_buffer = self.config.listen.receive_buffer
+                self.socket_groups[endpoint] = open_socket_group(
+                    endpoint, len(worker_indexes), receive_buffer, []
+                )
             else:
-                group.add_sockets_until_count(len(places))
-        for index in places:
+                group.add_sockets_until_count(len(worker_indexes))
+        for index in worker_indexes:
             self.tables.prepare_worker_slot(
                 index, self.config.node.runtime_dir, workers.inbox_bytes
             )
@@ -233,10 +238,10 @@ class SupervisorResources:
                 self.log.error("cannot bind socket", address=group.endpoint, reason=error.strerror)
         attach_call_id_steering(self.socket_groups.values(), workers, self.log)
 
-    def close_unused_sockets(self, used: set[Endpoint]) -> None:
+    def close_unused_sockets(self, endpoints_in_use: set[Endpoint]) -> None:
         """Close the sockets that no worker reads or will read."""
         for endpoint, group in list(self.socket_groups.items()):
-            if endpoint in used:
+            if endpoint in endpoints_in_use:
                 group.close_unbound()
             else:
                 self.service_manager.remove_stored_fds(fd_store_name(endpoint))
@@ -262,7 +267,7 @@ class SupervisorResources:
         now = int(time.time())
         self.tables.slots.claim_row(slot.row, os.getpid(), slot.process_title, now, VERSION, FOLDER)
         own = self.tables.slots.counters(slot.row)
-        generation = next(each for each in generations if slot.generation in {0, each.number})
+        generation = next(item for item in generations if slot.generation in {0, item.number})
         sockets, neighbours = (
             self._worker_socket_fds(slot, generation, 0),
             self._worker_socket_fds(slot, generation, 1),
@@ -275,7 +280,7 @@ class SupervisorResources:
             config=self.config,
             role=slot.spec.role,
             index=slot.index,
-            first=slot.number == 0,
+            first=slot.position_in_generation == 0,
             slot=slot.row,
             sockets=sockets,
             neighbours=neighbours,
@@ -287,7 +292,7 @@ class SupervisorResources:
             stream_tables=self.stream_tables,
             reader_eventfds=self.reader_eventfds,
             wakeup_fd=self.wakeup_fd,
-            previous_heartbeat_at=slot.heartbeat_at if slot.ever_up else 0.0,
+            previous_heartbeat_at=slot.heartbeat_at if slot.was_ever_ready else 0.0,
             tables=self.tables,
             stop_fd=slot.stop_fd,
             parent_fd=self.liveness_pipe[0],
@@ -336,7 +341,7 @@ class SupervisorResources:
         """
         if not slot.generation or worker_offset >= len(generation.slots):
             return []
-        reader = (slot.number + worker_offset) % len(generation.slots)
+        reader = (slot.position_in_generation + worker_offset) % len(generation.slots)
         return [
             self.socket_groups[endpoint].fds[reader :: len(generation.slots)]
             for endpoint in generation.endpoints
@@ -369,24 +374,27 @@ def _map_listeners_to_old_workers(
 def _open_socket_groups(
     config: Config, log: Log, systemd_fds: dict[str, list[int]]
 ) -> dict[Endpoint, ReuseportSocketGroup]:
-    wanted = config.listen.receive_buffer
+    receive_buffer = config.listen.receive_buffer
     groups = {
-        each: open_socket_group(
-            each, config.workers.udp, wanted, systemd_fds.pop(fd_store_name(each), [])
+        endpoint: open_socket_group(
+            endpoint,
+            config.workers.udp,
+            receive_buffer,
+            systemd_fds.pop(fd_store_name(endpoint), []),
         )
-        for each in config.listen.udp
+        for endpoint in config.listen.udp
     }
     close_unused_fds(systemd_fds)
     for host in config.listen.hosts:
         if not is_local_address(host):
             log.notice("address is not on this machine yet", address=host)
     granted = min(group.receive_buffer_bytes for group in groups.values())
-    if granted < wanted:
+    if granted < receive_buffer:
         log.warning(
             "small receive buffer",
-            wanted=wanted,
+            wanted=receive_buffer,
             granted=granted,
-            remedy=f"sysctl -w net.core.rmem_max={wanted}",
+            remedy=f"sysctl -w net.core.rmem_max={receive_buffer}",
         )
     return groups
 

@@ -51,15 +51,15 @@ def decide_restart(
     """Decide whether and when to restart the process that has exited from `slot`."""
     if stopping:
         return ExpectedExit()
-    if not slot.ever_up and exit.code in _FATAL_STARTUP_EXIT_CODES:
+    if not slot.was_ever_ready and exit.code in _FATAL_STARTUP_EXIT_CODES:
         return StopServer(f"{slot.process_title} could not start")
-    if not slot.ever_up and slot.aborted_at is not None:
+    if not slot.was_ever_ready and slot.aborted_at is not None:
         return StopServer(f"{slot.process_title} did not start within {BOOT_DEADLINE_S:.0f} s")
-    if _was_killed_externally(exit, slot) and slot.up_at is not None:
+    if _was_killed_externally(exit, slot) and slot.ready_at is not None:
         # an external kill does not suggest that the next process will fail
         return RestartChild(0.0)
     recent = 1 + sum(1 for at in slot.failures if now - at <= FAILURE_WINDOW_S)
-    if not slot.ever_up and recent > MAX_UNDELAYED_RESTARTS:
+    if not slot.was_ever_ready and recent > MAX_UNDELAYED_RESTARTS:
         return StopServer(f"{slot.process_title} exited {recent} times during startup: {exit}")
     free = _undelayed_restart_limit(exit, slot)
     if recent <= free:
@@ -81,12 +81,12 @@ def _undelayed_restart_limit(exit: ProcessExit, slot: ChildSlot) -> int:
     """
     if _was_killed_externally(exit, slot):
         return MAX_UNDELAYED_STARTUP_KILLS  # limited, because it may be the OOM killer
-    return MAX_UNDELAYED_RESTARTS if slot.up_at is not None else 1
+    return MAX_UNDELAYED_RESTARTS if slot.ready_at is not None else 1
 
 
 def record_child_failure(exit: ProcessExit, slot: ChildSlot, now: float) -> None:
     """Record an unexpected exit in the slot's failure history, for later restart decisions."""
-    if slot.up_at is None or not _was_killed_externally(exit, slot):
+    if slot.ready_at is None or not _was_killed_externally(exit, slot):
         slot.failures.append(now)
 
 

@@ -61,10 +61,10 @@ def die_with_parent(parent: int) -> None:
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _signal_fd(numbers: Iterable[int]) -> int:
+def _signal_fd(signal_numbers: Iterable[int]) -> int:
     mask = ctypes.create_string_buffer(_SIGSET_BYTES)
     _libc.sigemptyset(mask)
-    for number in numbers:
+    for number in signal_numbers:
         _libc.sigaddset(mask, number)
     fd: int = _libc.signalfd(-1, mask, os.O_NONBLOCK | os.O_CLOEXEC)
     if fd < 0:
@@ -90,13 +90,13 @@ class SupervisorPoller:
             self._read_callbacks[fd] = reader
         self._poll.register(fd, select.POLLIN)
 
-    def wait(self, timeout_s: float | None, found: deque[int]) -> None:
-        """Wait for an event or the timeout, and append any received signals to `found`."""
+    def wait(self, timeout_s: float | None, received_signals: deque[int]) -> None:
+        """Wait for an event or the timeout, and append any signals to `received_signals`."""
         events = self._poll.poll(None if timeout_s is None else max(0, timeout_s * 1_000))
         for fd, _ in events:
             if reader := self._read_callbacks.get(fd):
                 reader()
-        self._read_signals(found)
+        self._read_signals(received_signals)
 
     def _read_signals(self, signal_numbers: deque[int]) -> None:
         """Read all pending signals from the signalfd and append their numbers to `signal_numbers`.

@@ -19,17 +19,17 @@ class ChildSlot:
     spec: ChildSpec
     index: int
     row: int
-    image: int = 0  # number of the program version that it runs
+    program_number: int = 0  # number of the program version that it runs
     pid: int = 0
     stop_fd: int = -1
     started_at: float = 0.0
-    up_at: float | None = None  # time of its first heartbeat
-    ever_up: bool = False
+    ready_at: float | None = None  # time of its first heartbeat
+    was_ever_ready: bool = False
     heartbeat: int = 0
     heartbeat_at: float = 0.0
     generation: int = 0  # worker generation; 0 if it is not a worker
-    number: int = 0  # within its generation
-    leaving: bool = False  # it is expected to exit
+    position_in_generation: int = 0  # within its generation
+    is_expected_to_exit: bool = False  # it is expected to exit
     is_reported_slow: bool = False  # already reported as slow since its last heartbeat
     aborted_at: float | None = None
     respawn_at: float | None = None
@@ -69,14 +69,14 @@ class ProcessExit:
         return f"exit status {self.code} ({names.get(self.code or 0, 'unknown')})"
 
 
-def _signal_name(number: int) -> str:
+def _signal_name(signal_number: int) -> str:
     try:
-        return signal.Signals(number).name
+        return signal.Signals(signal_number).name
     except ValueError:
-        return f"signal {number}"
+        return f"signal {signal_number}"
 
 
-FOREVER: Final = float("inf")
+NO_DEADLINE: Final = float("inf")
 
 
 class WorkerGenerationState(enum.Enum):
@@ -87,7 +87,7 @@ class WorkerGenerationState(enum.Enum):
     SERVING = "serving"
     DRAINING = "draining"  # it has handed over and still has calls in progress
     CLOSING = "closing"  # the other processes stop sending to it
-    LEAVING = "leaving"  # its processes are exiting
+    EXITING = "leaving"  # its processes are exiting
 
 
 @dataclass(slots=True)
@@ -100,8 +100,8 @@ class WorkerGeneration:
     number: int
     endpoints: tuple[Endpoint, ...]
     slots: list[ChildSlot]
-    step: WorkerGenerationState
-    deadline: float = FOREVER
+    state: WorkerGenerationState
+    deadline: float = NO_DEADLINE
     version: int = 0  # worker table version that all must see before the next step
 
     @property

@@ -84,10 +84,10 @@ def open_socket_group(
             opened.append(_open_bound_socket(endpoint, receive_buffer))
         granted = opened[0].getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF) // 2
     except OSError as error:
-        for each in opened:
-            each.close()
+        for item in opened:
+            item.close()
         raise SocketError(describe_bind_error(f"udp {endpoint}", error)) from None
-    return ReuseportSocketGroup(endpoint, [each.detach() for each in opened], granted, len(opened))
+    return ReuseportSocketGroup(endpoint, [item.detach() for item in opened], granted, len(opened))
 
 
 def adopt_inherited_socket_group(endpoint: Endpoint, fds: Sequence[int]) -> ReuseportSocketGroup:
@@ -102,8 +102,8 @@ def adopt_inherited_socket_group(endpoint: Endpoint, fds: Sequence[int]) -> Reus
 def _adopt_socket(fd: int, endpoint: Endpoint) -> socket.socket:
     """Wrap an inherited descriptor; raise `SocketError` unless it is bound to `endpoint`."""
     member = socket.socket(fileno=fd)
-    wanted = endpoint.host, endpoint.port
-    if member.type == socket.SOCK_DGRAM and member.getsockname()[:2] == wanted:
+    address = endpoint.host, endpoint.port
+    if member.type == socket.SOCK_DGRAM and member.getsockname()[:2] == address:
         member.setblocking(False)
         return member
     member.detach()
@@ -115,7 +115,7 @@ def has_listening_address(endpoints: Sequence[Endpoint]) -> bool:
 
     A virtual IP may have moved to another node. Loopback counts only if there is no other address.
     """
-    hosts = {each.host for each in endpoints}
+    hosts = {endpoint.host for endpoint in endpoints}
     return any(map(is_local_address, hosts - {"127.0.0.1", "::1"} or hosts))
 
 

@@ -62,8 +62,8 @@ def build_steering_program(
         (bpf.JUMP_IF_AT_LEAST, 1, 0, SEARCH_START_OFFSET),
     ]
     code += [RETURN_KERNEL_CHOICE, (bpf.LOAD, 0, 0, 0)]
-    for alone in (b"REGI", b"OPTI"):
-        code += [(bpf.JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(alone)), RETURN_KERNEL_CHOICE]
+    for method_prefix in (b"REGI", b"OPTI"):
+        code += [(bpf.JUMP_IF_EQUAL, 0, 1, bpf.bpf_word(method_prefix)), RETURN_KERNEL_CHOICE]
     code += [(bpf.SET_INDEX, 0, 0, SEARCH_START_OFFSET - SEARCH_STRIDE_BYTES)]
     for search, bytes_long in (
         ("first", limits.max_first_search_bytes - SEARCH_START_OFFSET),
@@ -89,16 +89,18 @@ def _emit_header_search(label: str, search_bytes: int) -> list[InstructionOrLabe
         found = f"{label} {block}"
         for _ in range(SEARCH_BLOCK_BYTES // SEARCH_STRIDE_BYTES):
             code += [*_emit_advance(SEARCH_STRIDE_BYTES), (bpf.LOAD_AT_INDEX, 0, 0, 0)]
-            code += [(bpf.JUMP_IF_EQUAL, found, 0, each) for each in CALL_ID_PREFIX_WORDS]
+            code += [(bpf.JUMP_IF_EQUAL, found, 0, word) for word in CALL_ID_PREFIX_WORDS]
         # conditional jumps reach at most 255 instructions
         code += [(bpf.JUMP, 0, 0, 1), found, (bpf.JUMP, 0, 0, label)]
     return [*code, RETURN_KERNEL_CHOICE, label]
 
 
-def _emit_advance(by: int) -> list[InstructionOrLabel]:
-    """Return BPF instructions that advance the read position (the index register) by `by` bytes."""
+def _emit_advance(byte_count: int) -> list[InstructionOrLabel]:
+    """Return BPF instructions that advance the read position (the index register) by `byte_count`
+    bytes.
+    """
     return [
-        (bpf.LOAD_IMMEDIATE, 0, 0, by & 0xFFFF_FFFF),
+        (bpf.LOAD_IMMEDIATE, 0, 0, byte_count & 0xFFFF_FFFF),
         (bpf.ADD_INDEX, 0, 0, 0),
         (bpf.COPY_TO_INDEX, 0, 0, 0),
     ]
@@ -111,9 +113,9 @@ def _emit_header_name_check() -> list[InstructionOrLabel]:
     "hash".
     """
     code: list[InstructionOrLabel] = []
-    for at, each in enumerate(CALL_ID_PREFIX_WORDS):
+    for at, item in enumerate(CALL_ID_PREFIX_WORDS):
         others = 5 * (len(CALL_ID_PREFIX_WORDS) - at - 1)
-        code += [(bpf.JUMP_IF_EQUAL, 0, 4, each), *_emit_advance(-at), (bpf.JUMP, 0, 0, others)]
+        code += [(bpf.JUMP_IF_EQUAL, 0, 4, item), *_emit_advance(-at), (bpf.JUMP, 0, 0, others)]
     parts = (0, 4, len(CALL_ID_PREFIX) - BPF_WORD_BYTES)
     for left, at in zip((4, 2, 0), parts, strict=True):
         part = bpf.bpf_word(CALL_ID_PREFIX[at : at + BPF_WORD_BYTES])

@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import TypeVar
 
-from workers.supervisor.slots import FOREVER
+from workers.supervisor.slots import NO_DEADLINE
 
 T = TypeVar("T")
 
@@ -21,8 +21,8 @@ class WaitUntil:
     """
 
     condition: Callable[[], bool]
-    timeout_s: float = FOREVER
-    poll_s: float = FOREVER  # polling interval if nothing else wakes the supervisor
+    timeout_s: float = NO_DEADLINE
+    poll_s: float = NO_DEADLINE  # polling interval if nothing else wakes the supervisor
 
 
 Steps = Generator[WaitUntil, bool, T]

@@ -30,19 +30,21 @@ class SystemCalls(Protocol):
     def fork(self, child: Callable[[], int]) -> int:
         """Fork a process that runs `child` and exits with its result; return the PID."""
 
-    def kill(self, pid: int, number: int) -> None:
+    def kill(self, pid: int, signal_number: int) -> None:
         """Send a signal; a process that is gone already is no error."""
 
     def restore_normal_priority(self, pid: int) -> None:
         """Return a child that runs at idle priority to normal scheduling."""
 
-    def reap_children(self, ended: deque[ProcessExit]) -> None:
+    def reap_children(self, exits: deque[ProcessExit]) -> None:
         """Collect the child processes that have exited, and append their exit statuses to
-        `ended`.
+        `exits`.
         """
 
-    def wait(self, timeout_s: float | None, found: deque[int]) -> None:
-        """Wait for a signal, a readable file or the timeout; append received signals to `found`."""
+    def wait(self, timeout_s: float | None, received_signals: deque[int]) -> None:
+        """Wait for a signal, a readable file or the timeout; append received signals to
+        `received_signals`.
+        """
 
 
 class RealSystemCalls:
@@ -75,14 +77,14 @@ class RealSystemCalls:
             os.close(ack_write_fd)
         return pid
 
-    def kill(self, pid: int, number: int) -> None:
+    def kill(self, pid: int, signal_number: int) -> None:
         """Send a signal; a process that is gone already is no error."""
         with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, number)
+            os.kill(pid, signal_number)
 
-    def reap_children(self, ended: deque[ProcessExit]) -> None:
+    def reap_children(self, exits: deque[ProcessExit]) -> None:
         """Collect the child processes that have exited, and append their exit statuses to
-        `ended`.
+        `exits`.
         """
         while True:
             try:
@@ -92,9 +94,9 @@ class RealSystemCalls:
             if found is None:
                 return
             if found.si_code == os.CLD_EXITED:
-                ended.append(ProcessExit(found.si_pid, found.si_status))
+                exits.append(ProcessExit(found.si_pid, found.si_status))
             else:
-                ended.append(ProcessExit(found.si_pid, None, found.si_status))
+                exits.append(ProcessExit(found.si_pid, None, found.si_status))
             os.waitpid(found.si_pid, os.WNOHANG)  # reap only after the exit has been recorded
 
 

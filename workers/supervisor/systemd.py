@@ -31,14 +31,14 @@ class SystemdNotifier:
         self.watchdog_s = watchdog_s / WATCHDOG_PINGS_PER_PERIOD
         self._socket: socket.socket | None = None
         if address:
-            made = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
-            made.setblocking(False)
+            sock = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
+            sock.setblocking(False)
             try:
-                made.connect("\0" + address[1:] if address.startswith("@") else address)
+                sock.connect("\0" + address[1:] if address.startswith("@") else address)
             except OSError:
-                made.close()
+                sock.close()
             else:
-                self._socket = made
+                self._socket = sock
 
     @classmethod
     def from_environment(cls, environment: MutableMapping[str, str]) -> SystemdNotifier:
@@ -102,6 +102,6 @@ def take_systemd_fds(environment: MutableMapping[str, str]) -> dict[str, list[in
 
 def close_unused_fds(fds: Mapping[str, list[int]]) -> None:
     """Close the descriptors passed by systemd that are not needed."""
-    for each in fds.values():
-        for fd in each:
+    for item in fds.values():
+        for fd in item:
             os.close(fd)

@@ -95,7 +95,7 @@ class LiveUpgradeProcedure:
         return parse_dry_run_result(exit, lines)
 
     def _build_state(self) -> UpgradeState:
-        staying = [*self.generations.leaving, self.generations.serving]
+        staying = [*self.generations.draining, self.generations.serving]
         return build_upgrade_state(
             self.resources, ChildProcesses(self.slots, staying), self.is_reload_pending()
         )
@@ -127,7 +127,7 @@ class LiveUpgradeProcedure:
             yield from self._roll_back(history.received_state, str(error))
         history.received_state = None
         if before is not None:
-            os.close(before.area)
+            os.close(before.revision_board_fd)
             # the previous version, which may have needed it, cannot return
             unset_pure_python_env_var()
             resources.service_manager.notify_ready(f"running, version {VERSION}")
@@ -148,7 +148,7 @@ class LiveUpgradeProcedure:
                 yield from self._replace_child(slot)
 
     def _runs_this_version(self, slot: ChildSlot) -> bool:
-        return slot.image == self.resources.program_history.program_count
+        return slot.program_number == self.resources.program_history.program_count
 
     def _needs_no_replacement(self, slot: ChildSlot) -> bool:
         """Return True if a live upgrade has nothing left to do for a child process.
@@ -157,9 +157,11 @@ class LiveUpgradeProcedure:
         Streams processes are not replaced, because all phones would have to reconnect.
         """
         stays = (
-            slot.up_at is not None if self._runs_this_version(slot) else slot.role == STREAMS_ROLE
+            slot.ready_at is not None
+            if self._runs_this_version(slot)
+            else slot.role == STREAMS_ROLE
         )
-        return stays or slot.leaving
+        return stays or slot.is_expected_to_exit
 
     def _replace_workers(self) -> Steps[None]:
         """Replace the workers with a new generation of the configured size."""
@@ -199,7 +201,7 @@ class LiveUpgradeProcedure:
 
     def _roll_back(self, received_state: UpgradeState, reason: str) -> Steps[None]:
         """Roll back by executing the previous version; returns only if that is impossible."""
-        log, before = self.resources.log, received_state.before
+        log, before = self.resources.log, received_state.rollback_target
         failure = f"version {VERSION}: {reason}"
         try:
             if before is None:  # this is already the rolled-back version

@@ -53,10 +53,10 @@ def build_rollback_target(resources: SupervisorResources) -> PreviousProgram:
     """
     edition = ConfigRevision(resources.config, resources.policy_bytecode)
     return PreviousProgram(
-        number=resources.program_history.program_count,
+        program_number=resources.program_history.program_count,
         command=resources.program_history.resolved_command,
-        edition=base64.b64encode(edition.to_bytes()).decode(),
-        area=resources.revision_board.fd,
+        config_revision=base64.b64encode(edition.to_bytes()).decode(),
+        revision_board_fd=resources.revision_board.fd,
     )
 
 
@@ -79,26 +79,27 @@ def build_upgrade_state(
     streams = resources.stream_tables
     if streams is not None:
         files.update(streams.file_descriptors())
-        events[STREAMS_ROLE] = tuple(each.eventfd for each in streams.mailboxes)
+        events[STREAMS_ROLE] = tuple(item.eventfd for item in streams.mailboxes)
     log_output = resources.log_output
     return UpgradeState(
-        form=FORMAT_VERSION,
-        family=IPC_VERSION,
+        format_version=FORMAT_VERSION,
+        ipc_version=IPC_VERSION,
         pid=os.getpid(),
-        image=resources.program_history.program_count + 1,
+        program_number=resources.program_history.program_count + 1,
         command=resources.program_history.command,
-        before=resources.program_history.rollback_target or build_rollback_target(resources),
-        own=None,
-        failed="",
-        reload_asked=is_reload_pending,
+        rollback_target=resources.program_history.rollback_target
+        or build_rollback_target(resources),
+        restored_program=None,
+        rollback_reason="",
+        is_reload_pending=is_reload_pending,
         settings=restart_only_settings(resources.config),
         counters=BASELINE_COUNTERS,
-        edition=resources.revision_board.committed_revision_number,
+        revision_number=resources.revision_board.committed_revision_number,
         nice=resources.child_nice_value,
-        lock=resources.lock_fd,
+        lock_fd=resources.lock_fd,
         files={**files, LOG_LEVELS_FD_KEY: log_output.log_levels.fd},
-        sockets={str(each): tuple(group.fds) for each, group in resources.socket_groups.items()},
-        events=events,
+        sockets={str(item): tuple(group.fds) for item, group in resources.socket_groups.items()},
+        eventfds=events,
         pipes={
             "log": log_output.pipe.ends,
             "life": resources.liveness_pipe,
@@ -106,62 +107,64 @@ def build_upgrade_state(
         },
         children=tuple(map(SavedChild.model_validate, children.slots)),
         generations=tuple(map(SavedGeneration.model_validate, children.generations)),
-        backlog=log_output.sink.backlog.decode("latin-1"),
+        log_backlog=log_output.sink.backlog.decode("latin-1"),
         streams={} if streams is None else streams.listener_descriptors(),
     )
 
 
 def adopt_inherited_resources(
-    config: Config, handover: UpgradeState, manager: SystemdNotifier, folder: Path
+    config: Config, upgrade_state: UpgradeState, manager: SystemdNotifier, folder: Path
 ) -> SupervisorResources:
     """Rebuild the supervisor's resources from an `UpgradeState`; may raise `SipherdError`.
 
     Shared files that the previous version did not have are created in `folder`.
     """
-    handover.check_compatibility()
-    if differences := restart_required_errors(handover.settings, config):
+    upgrade_state.check_compatibility()
+    if differences := restart_required_errors(upgrade_state.settings, config):
         raise SipherdError(f"{config.path}: {'; '.join(differences)}")
-    log_output = _adopt_log_output(config, handover)
+    log_output = _adopt_log_output(config, upgrade_state)
     log = log_output.create_supervisor_log()
-    board, script = _adopt_revision(config, handover)
+    board, script = _adopt_revision(config, upgrade_state)
     return SupervisorResources(
         config=config,
         log_output=log_output,
         log=log,
-        lock_fd=handover.lock,
-        socket_groups=_adopt_socket_groups(handover),
-        inbox_eventfds=list(handover.events[INBOX_EVENTFDS_KEY]),
-        lookups_mailbox=_adopt_mailbox(handover, LOOKUPS_MAILBOX_KEY),
-        clusterer_mailbox=_adopt_mailbox(handover, CLUSTERER_MAILBOX_KEY),
-        stream_tables=_adopt_stream_tables(config, handover),
-        reader_eventfds=list(handover.events[READER_EVENTFDS_KEY]),
-        tables=inherit_tables(handover.files, SharedFileOpenContext(folder, config, log)),
+        lock_fd=upgrade_state.lock_fd,
+        socket_groups=_adopt_socket_groups(upgrade_state),
+        inbox_eventfds=list(upgrade_state.eventfds[INBOX_EVENTFDS_KEY]),
+        lookups_mailbox=_adopt_mailbox(upgrade_state, LOOKUPS_MAILBOX_KEY),
+        clusterer_mailbox=_adopt_mailbox(upgrade_state, CLUSTERER_MAILBOX_KEY),
+        stream_tables=_adopt_stream_tables(config, upgrade_state),
+        reader_eventfds=list(upgrade_state.eventfds[READER_EVENTFDS_KEY]),
+        tables=inherit_tables(upgrade_state.files, SharedFileOpenContext(folder, config, log)),
         secret=load_or_create_node_secret(config),
-        liveness_pipe=handover.pipes["life"],
-        child_nice_value=handover.nice,
-        readiness_pipe=handover.pipes["ready"],
+        liveness_pipe=upgrade_state.pipes["life"],
+        child_nice_value=upgrade_state.nice,
+        readiness_pipe=upgrade_state.pipes["ready"],
         policy_bytecode=script,
         revision_board=board,
         service_manager=manager,
-        program_history=ProgramHistory.from_upgrade_state(handover),
+        program_history=ProgramHistory.from_upgrade_state(upgrade_state),
     )
 
 
-def _adopt_revision(config: Config, handover: UpgradeState) -> tuple[ConfigRevisionBoard, bytes]:
+def _adopt_revision(
+    config: Config, upgrade_state: UpgradeState
+) -> tuple[ConfigRevisionBoard, bytes]:
     """Return the reload coordination memory and the compiled policy after an upgrade or rollback.
 
     Each program version has its own `ConfigRevisionBoard`, so a reload does not affect the children
     that still run the other version.
     """
-    if handover.own is not None:
-        return ConfigRevisionBoard(fd=handover.own.area), decode_saved_config_revision(
-            handover.own
-        ).policy_bytecode
-    board = ConfigRevisionBoard(first=handover.edition + 1)
-    if handover.before is not None:
-        previous_board = ConfigRevisionBoard(fd=handover.before.area)
+    if upgrade_state.restored_program is not None:
+        return ConfigRevisionBoard(
+            fd=upgrade_state.restored_program.revision_board_fd
+        ), decode_saved_config_revision(upgrade_state.restored_program).policy_bytecode
+    board = ConfigRevisionBoard(first=upgrade_state.revision_number + 1)
+    if upgrade_state.rollback_target is not None:
+        previous_board = ConfigRevisionBoard(fd=upgrade_state.rollback_target.revision_board_fd)
         # some old children run on for long, with their current revision
-        for child in handover.children:
+        for child in upgrade_state.children:
             board.set_active_revision(child.row, previous_board.get_active_revision(child.row))
     return board, compile_script(config.routing.script)
 
@@ -171,51 +174,56 @@ def decode_saved_config_revision(program: PreviousProgram) -> ConfigRevision:
 
     Only that same version can decode them, so this is used after a rollback.
     """
-    return ConfigRevision.from_bytes(base64.b64decode(program.edition))
+    return ConfigRevision.from_bytes(base64.b64decode(program.config_revision))
 
 
-def _adopt_log_output(config: Config, handover: UpgradeState) -> LogOutput:
-    page = SharedLogLevels(fd=handover.files[LOG_LEVELS_FD_KEY])
-    sink = LogSink(config.log.file, handover.backlog.encode("latin-1"))
-    return LogOutput(page, LogPipe(handover.pipes["log"]), sink, config.log.format == "json")
+def _adopt_log_output(config: Config, upgrade_state: UpgradeState) -> LogOutput:
+    page = SharedLogLevels(fd=upgrade_state.files[LOG_LEVELS_FD_KEY])
+    sink = LogSink(config.log.file, upgrade_state.log_backlog.encode("latin-1"))
+    return LogOutput(page, LogPipe(upgrade_state.pipes["log"]), sink, config.log.format == "json")
 
 
-def _adopt_mailbox(handover: UpgradeState, name: str) -> Mailbox | None:
-    if name not in handover.files:
+def _adopt_mailbox(upgrade_state: UpgradeState, name: str) -> Mailbox | None:
+    if name not in upgrade_state.files:
         return None
-    return Mailbox.from_inherited_fds((handover.files[name], *handover.events[name]), name)
+    return Mailbox.from_inherited_fds(
+        (upgrade_state.files[name], *upgrade_state.eventfds[name]), name
+    )
 
 
-def _adopt_stream_tables(config: Config, handover: UpgradeState) -> StreamTables | None:
+def _adopt_stream_tables(config: Config, upgrade_state: UpgradeState) -> StreamTables | None:
     """Take over the previous version's listeners and shared tables for TCP, TLS and WebSocket.
 
     If the previous version had none, create them from the configuration.
     """
-    if not handover.streams:
+    if not upgrade_state.streams:
         return StreamTables.open(config)
     return StreamTables.from_descriptors(
-        config, handover.streams, handover.files, handover.events[STREAMS_ROLE]
+        config, upgrade_state.streams, upgrade_state.files, upgrade_state.eventfds[STREAMS_ROLE]
     )
 
 
-def _adopt_socket_groups(handover: UpgradeState) -> dict[Endpoint, ReuseportSocketGroup]:
-    named = {parse_endpoint(name): fds for name, fds in handover.sockets.items()}
+def _adopt_socket_groups(upgrade_state: UpgradeState) -> dict[Endpoint, ReuseportSocketGroup]:
+    fds_by_endpoint = {parse_endpoint(name): fds for name, fds in upgrade_state.sockets.items()}
     return {
-        endpoint: adopt_inherited_socket_group(endpoint, fds) for endpoint, fds in named.items()
+        endpoint: adopt_inherited_socket_group(endpoint, fds)
+        for endpoint, fds in fds_by_endpoint.items()
     }
 
 
-def adopt_inherited_children(handover: UpgradeState, specs: Sequence[ChildSpec]) -> ChildProcesses:
+def adopt_inherited_children(
+    upgrade_state: UpgradeState, specs: Sequence[ChildSpec]
+) -> ChildProcesses:
     """Rebuild the supervisor's records of the child processes inherited in a live upgrade.
 
     Records are added for the kinds of process that are new in this version.
     """
     kinds = {spec.role: spec for spec in specs}
-    if unknown := {child.role for child in handover.children} - kinds.keys():
+    if unknown := {child.role for child in upgrade_state.children} - kinds.keys():
         raise SipherdError(
             f"this version has no {unknown.pop()} process: restart the server instead"
         )
-    slots = [_restore_child_slot(child, kinds[child.role]) for child in handover.children]
+    slots = [_restore_child_slot(child, kinds[child.role]) for child in upgrade_state.children]
     row = max(slot.row for slot in slots if not slot.generation)
     known = {slot.spec.role for slot in slots}
     added = [
@@ -223,16 +231,16 @@ def adopt_inherited_children(handover: UpgradeState, specs: Sequence[ChildSpec])
     ]
     for new_row, (spec, index) in enumerate(added, row + 1):
         # A failure here rolls back the upgrade (upgrade.py) instead of stopping the server.
-        slots.append(ChildSlot(spec, index, new_row, ever_up=True, respawn_at=0.0))
+        slots.append(ChildSlot(spec, index, new_row, was_ever_ready=True, respawn_at=0.0))
     return ChildProcesses(
-        slots, [_restore_generation(saved, slots) for saved in handover.generations]
+        slots, [_restore_generation(saved, slots) for saved in upgrade_state.generations]
     )
 
 
 def _restore_generation(saved: SavedGeneration, slots: Sequence[ChildSlot]) -> WorkerGeneration:
-    own = [slot for slot in slots if slot.generation == saved.number]
+    child_slots = [slot for slot in slots if slot.generation == saved.number]
     endpoints = tuple(map(parse_endpoint, saved.endpoints))
-    return WorkerGeneration(**{**dict(saved), "endpoints": endpoints}, slots=own)
+    return WorkerGeneration(**{**dict(saved), "endpoints": endpoints}, slots=child_slots)
 
 
 def _restore_child_slot(saved: SavedChild, spec: ChildSpec) -> ChildSlot:

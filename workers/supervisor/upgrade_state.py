@@ -33,12 +33,16 @@ BASELINE_COUNTERS: Final = counters.NAMES[:163]
 
 
 class UpgradeStateModel(BaseModel):
-    """Base class for the parts of the upgrade state."""
+    """Base class for the parts of the upgrade state.
+
+    A field's alias is its name in the JSON that released versions read and write.
+    """
 
     model_config = ConfigDict(
         extra="ignore",
         frozen=True,
         from_attributes=True,
+        populate_by_name=True,
         ser_json_inf_nan="constants",
         defer_build=True,  # a server that is never upgraded does not need the schemas
     )
@@ -95,15 +99,15 @@ class SavedChild(UpgradeStateModel):
     role: str
     index: int
     row: int
-    image: int
+    program_number: Annotated[int, Field(alias="image")]
     generation: int
-    number: int
-    leaving: bool
+    position_in_generation: Annotated[int, Field(alias="number")]
+    is_expected_to_exit: Annotated[bool, Field(alias="leaving")]
     pid: int
     stop_fd: int
     started_at: float
-    up_at: float | None
-    ever_up: bool
+    ready_at: Annotated[float | None, Field(alias="up_at")]
+    was_ever_ready: Annotated[bool, Field(alias="ever_up")]
     heartbeat_at: float
     respawn_at: float | None
     failures: tuple[float, ...]
@@ -117,7 +121,7 @@ class SavedGeneration(UpgradeStateModel):
 
     number: int
     endpoints: tuple[Annotated[str, BeforeValidator(str)], ...]
-    step: WorkerGenerationState
+    state: Annotated[WorkerGenerationState, Field(alias="step")]
     deadline: float
     version: int
 
@@ -125,37 +129,45 @@ class SavedGeneration(UpgradeStateModel):
 class PreviousProgram(UpgradeStateModel):
     """The program version that ran before an upgrade and is the rollback target."""
 
-    number: int
+    program_number: Annotated[int, Field(alias="number")]
     command: ProgramCommand  # resolved paths, independent of later symlink changes
-    edition: str = Field(repr=False)  # its configuration revision, in its own format
-    area: int  # descriptor of its revision board, which its children poll
+    # its configuration revision, in its own format
+    config_revision: Annotated[str, Field(alias="edition", repr=False)]
+    # descriptor of its revision board, which its children poll
+    revision_board_fd: Annotated[int, Field(alias="area")]
 
 
 class UpgradeState(UpgradeStateModel):
     """All state handed from one program version to the next in a live upgrade."""
 
-    form: int
-    family: int
+    format_version: Annotated[int, Field(alias="form")]
+    ipc_version: Annotated[int, Field(alias="family")]
     pid: int
-    image: int  # sequence number of the program that takes over
+    # sequence number of the program that takes over
+    program_number: Annotated[int, Field(alias="image")]
     command: ProgramCommand  # the command that started the server
-    before: PreviousProgram | None  # the rollback target
-    own: PreviousProgram | None  # in a rollback: the saved state of the program being restored
-    failed: str  # reason for the rollback
-    reload_asked: bool
+    rollback_target: Annotated[PreviousProgram | None, Field(alias="before")]
+    # in a rollback: the saved state of the program being restored
+    restored_program: Annotated[PreviousProgram | None, Field(alias="own")]
+    rollback_reason: Annotated[str, Field(alias="failed")]
+    is_reload_pending: Annotated[bool, Field(alias="reload_asked")]
     settings: dict[str, dict[str, Any]] = Field(repr=False)
     counters: tuple[str, ...]
-    edition: int
+    revision_number: Annotated[int, Field(alias="edition")]
     nice: int
-    lock: int
+    lock_fd: Annotated[int, Field(alias="lock")]
     files: dict[str, int]
     sockets: dict[str, tuple[int, ...]]
-    events: dict[str, tuple[int, ...]]
+    eventfds: Annotated[dict[str, tuple[int, ...]], Field(alias="events")]
     pipes: dict[str, tuple[int, int]]
     children: tuple[SavedChild, ...]
     generations: tuple[SavedGeneration, ...]  # the serving one is last
-    backlog: str  # unwritten log lines
+    log_backlog: Annotated[str, Field(alias="backlog")]  # unwritten log lines
     streams: dict[str, int] = Field(default_factory=dict)  # stream listeners' descriptors
+
+    def to_json(self) -> str:
+        """Serialize the state with the field names that every version knows."""
+        return self.model_dump_json(by_alias=True)
 
     def fds_to_keep_open(self) -> dict[str, list[int]]:
         """Return the file descriptors that must survive the exec of an upgrade, by type.
@@ -163,18 +175,19 @@ class UpgradeState(UpgradeStateModel):
         Each key is the prefix of the descriptor's link in /proc/self/fd, such as "socket:" or
         "pipe:".
         """
-        areas = [image.area for image in (self.before, self.own) if image is not None]
+        programs = self.rollback_target, self.restored_program
+        boards = [program.revision_board_fd for program in programs if program is not None]
         stops = [child.stop_fd for child in self.children if child.stop_fd >= 0]
         return {
-            "/": [self.lock, *self.files.values(), *areas],
+            "/": [self.lock_fd, *self.files.values(), *boards],
             "socket:": [*chain(*self.sockets.values()), *self.streams.values()],
-            "anon_inode:[eventfd]": [*chain(*self.events.values()), *stops],
+            "anon_inode:[eventfd]": [*chain(*self.eventfds.values()), *stops],
             "pipe:": [*chain(*self.pipes.values())],
         }
 
     def check_compatibility(self) -> None:
         """Raise `SipherdError` if the state is incompatible or a descriptor has the wrong type."""
-        if (self.form, self.family) != (FORMAT_VERSION, IPC_VERSION):
+        if (self.format_version, self.ipc_version) != (FORMAT_VERSION, IPC_VERSION):
             raise SipherdError(
                 "the running version uses a different inter-process protocol: restart the server "
                 "instead"
@@ -205,7 +218,7 @@ def write_upgrade_state(handover: UpgradeState) -> int:
     """Write the upgrade state to a memfd and return its descriptor."""
     fd = os.memfd_create("sipherd-handover", os.MFD_CLOEXEC)
     with os.fdopen(os.dup(fd), "wb") as file:
-        file.write(handover.model_dump_json().encode())
+        file.write(handover.to_json().encode())
     return fd
 
 
@@ -217,20 +230,20 @@ def exec_with_state(
     The supervisor keeps its PID and so its children; sockets and files survive because they are
     made inheritable. The state is passed in a memfd.
     """
-    fd, kept = write_upgrade_state(state), [*chain(*state.fds_to_keep_open().values())]
+    fd, kept_fds = write_upgrade_state(state), [*chain(*state.fds_to_keep_open().values())]
     variables = {**os.environ, **environment, HANDOVER_ENV_VAR: str(fd), "PYTHONPATH": program.path}
     if not program.path:
         del variables["PYTHONPATH"]
     priority.restore_priority(state.nice)  # loading a program is not urgent
     try:
-        for each in (fd, *kept):
-            os.set_inheritable(each, True)
+        for inherited in (fd, *kept_fds):
+            os.set_inheritable(inherited, True)
         os.execve(program.executable, [program.executable, *program.arguments], variables)
     finally:
         priority.raise_priority()
         os.close(fd)
-        for each in kept:
-            os.set_inheritable(each, False)
+        for inherited in kept_fds:
+            os.set_inheritable(inherited, False)
 
 
 def read_upgrade_state(environment: MutableMapping[str, str]) -> UpgradeState:
@@ -240,8 +253,8 @@ def read_upgrade_state(environment: MutableMapping[str, str]) -> UpgradeState:
         data = os.pread(fd, MAX_STATE_BYTES, 0)
         handover = UpgradeState.model_validate_json(data)
     except (OSError, ValueError) as error:
-        what = error.title if isinstance(error, ValidationError) else str(error)
-        raise SipherdError(f"the upgrade state cannot be read: {what}") from None
+        detail = error.title if isinstance(error, ValidationError) else str(error)
+        raise SipherdError(f"the upgrade state cannot be read: {detail}") from None
     if handover.pid != (os.getppid() if DRY_RUN_ENV_VAR in environment else os.getpid()):
         raise SipherdError("the upgrade state belongs to another process")
     return handover
@@ -269,18 +282,18 @@ def build_rollback_state(
     `received_state` came from the previous version. The result contains only what that version
     supports: its settings and counters, and its kinds of child process and eventfd.
     """
-    before = received_state.before
+    before = received_state.rollback_target
     assert before is not None
     roles = {child.role for child in received_state.children}
     return state.model_copy(
         update={
-            "image": before.number,
-            "before": None,
-            "own": before,
-            "failed": reason,
+            "program_number": before.program_number,
+            "rollback_target": None,
+            "restored_program": before,
+            "rollback_reason": reason,
             "settings": received_state.settings,
             "counters": received_state.counters,
-            "events": {name: state.events[name] for name in received_state.events},
+            "eventfds": {name: state.eventfds[name] for name in received_state.eventfds},
             "streams": state.streams if received_state.streams else {},
             "children": tuple(child for child in state.children if child.role in roles),
         }
@@ -306,11 +319,20 @@ class ProgramHistory:
     @property
     def rollback_target(self) -> PreviousProgram | None:
         """The program version to return to if the upgrade fails, or None if there is none."""
-        return None if self.received_state is None else self.received_state.before
+        return None if self.received_state is None else self.received_state.rollback_target
 
     @classmethod
     def from_upgrade_state(cls, state: UpgradeState) -> ProgramHistory:
         """Create the upgrade record of a program that was started by an upgrade or rollback."""
-        command = ProgramCommand.from_current_process() if state.own is None else state.command
+        command = (
+            ProgramCommand.from_current_process()
+            if state.restored_program is None
+            else state.command
+        )
         command = command.model_copy(update={"version": VERSION})
-        return cls(state.image, command, received_state=state, rollback_reason=state.failed)
+        return cls(
+            state.program_number,
+            command,
+            received_state=state,
+            rollback_reason=state.rollback_reason,
+        )

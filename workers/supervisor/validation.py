@@ -37,16 +37,16 @@ class ValidationProcess:
         self._exit: ProcessExit | None = None
 
     def run(
-        self, work: Callable[[int], int], limit_s: float, idle_priority_s: float = 0.0
+        self, validate: Callable[[int], int], limit_s: float, idle_priority_s: float = 0.0
     ) -> Steps[tuple[ProcessExit, list[str]]]:
-        """Run `work` in a forked process; return its exit status and the lines it wrote.
+        """Run `validate` in a forked process; return its exit status and the lines it wrote.
 
         The process may run at idle priority for `idle_priority_s`. After `limit_s` it is killed and
         `SipherdError` is raised.
         """
         output_fd, write = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         try:
-            self._fork(work, write)
+            self._fork(validate, write)
             if idle_priority_s and not (yield WaitUntil(self._has_exited, idle_priority_s)):
                 self.system.restore_normal_priority(self._pid)
             if not (yield WaitUntil(self._has_exited, limit_s - idle_priority_s)):
@@ -59,10 +59,10 @@ class ValidationProcess:
             self._pid = 0
             os.close(output_fd)
 
-    def _fork(self, work: Callable[[int], int], report_fd: int) -> None:
+    def _fork(self, validate: Callable[[int], int], report_fd: int) -> None:
         self._exit = None
         try:
-            self._pid = self.system.fork(partial(run_validation, work, report_fd))
+            self._pid = self.system.fork(partial(run_validation, validate, report_fd))
         except SYSTEM_ERRORS as error:
             reason = f"cannot fork the validation process: {describe_error(error)}"
             raise SipherdError(reason) from None
@@ -92,11 +92,11 @@ def _read_output_lines(output_fd: int) -> list[str]:
     return [line.strip() for line in text.split("\n") if line.strip()]
 
 
-def run_validation(work: Callable[[int], int], report_fd: int) -> int:
-    """Run `work` in the newly forked validation process and return its exit status."""
+def run_validation(validate: Callable[[int], int], report_fd: int) -> int:
+    """Run `validate` in the newly forked validation process and return its exit status."""
     try:
         os.set_blocking(report_fd, True)
         signals.init_child_signals()
-        return work(report_fd)
+        return validate(report_fd)
     except MemoryError:
         return EXIT_OUT_OF_MEMORY

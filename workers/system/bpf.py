@@ -48,7 +48,7 @@ def bpf_word(text: bytes) -> int:
 
 def attach_bpf_program(fd: int, option: int, code: Sequence[Instruction]) -> None:
     """Attach a classic BPF program to a socket with the given socket option."""
-    packed = array("B", b"".join(struct.pack("HBBI", *each) for each in code))
+    packed = array("B", b"".join(struct.pack("HBBI", *item) for item in code))
     address, _ = packed.buffer_info()
     set_socket_option(fd, option, struct.pack("HP", len(code), address))
 

@@ -110,7 +110,7 @@ class LocalAddressTable:
 
         Return True if the caller must now send the next request from `build_dump_request()`.
         """
-        asks = False
+        has_more = False
         at = 0
         while at + _NLMSGHDR.size <= len(data):
             length, kind, flags, sequence, _ = _NLMSGHDR.unpack_from(data, at)
@@ -118,10 +118,10 @@ class LocalAddressTable:
                 break
             if self._pending_dumps and sequence == self._sequence:
                 self._is_dump_interrupted |= bool(flags & NLM_F_DUMP_INTR)
-                asks |= kind in (NLMSG_DONE, NLMSG_ERROR) and self._on_dump_done(kind)
+                has_more |= kind in (NLMSG_DONE, NLMSG_ERROR) and self._on_dump_done(kind)
             self._apply_message(kind, data[at + _NLMSGHDR.size : at + length])
             at += _aligned(length)
-        return asks
+        return has_more
 
     def _on_dump_done(self, kind: int) -> bool:
         """Handle the end of a netlink dump, the kernel's full listing of interfaces or addresses.
@@ -155,12 +155,12 @@ class LocalAddressTable:
             return
         if len(values.get(IFA_FLAGS, b"")) == 4:
             (flags,) = struct.unpack("=I", values[IFA_FLAGS])
-        there = self._addresses.setdefault(interface, {})
-        others = there.pop(address, set()) - {prefix}
+        addresses = self._addresses.setdefault(interface, {})
+        others = addresses.pop(address, set()) - {prefix}
         if is_new and not flags & UNUSABLE_ADDRESS_FLAGS:
-            there[address] = {prefix, *others}
+            addresses[address] = {prefix, *others}
         elif others:
-            there[address] = others
+            addresses[address] = others
 
 
 def _aligned(length: int) -> int:

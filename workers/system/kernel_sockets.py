@@ -21,22 +21,25 @@ QUEUES: Final = (Path("/proc/net/udp"), Path("/proc/net/udp6"))
 def create_freebind_socket(endpoint: Endpoint, kind: int) -> socket.socket:
     """Create a socket that can bind to an address this node does not have yet (IP_FREEBIND)."""
     is_v6 = ":" in endpoint.host
-    made = socket.socket(socket.AF_INET6 if is_v6 else socket.AF_INET, kind | socket.SOCK_CLOEXEC)
+    sock = socket.socket(socket.AF_INET6 if is_v6 else socket.AF_INET, kind | socket.SOCK_CLOEXEC)
     if is_v6:
-        made.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-        made.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)
+        sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        sock.setsockopt(socket.IPPROTO_IPV6, IPV6_FREEBIND, 1)
     else:
-        made.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
-    return made
+        sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+    return sock
 
 
-def describe_bind_error(what: str, error: OSError) -> str:
+def describe_bind_error(listener_name: str, error: OSError) -> str:
     """Return the error message for a failure to bind a listening address."""
     if error.errno == errno.EADDRINUSE:
-        return f"{what} is already in use by another program."
+        return f"{listener_name} is already in use by another program."
     if error.errno == errno.EACCES:
-        return f"{what} is a privileged port: grant CAP_NET_BIND_SERVICE or use a port above 1023."
-    return f"{what} cannot be bound: {os.strerror(error.errno or 0)}."
+        return (
+            f"{listener_name} is a privileged port: "
+            "grant CAP_NET_BIND_SERVICE or use a port above 1023."
+        )
+    return f"{listener_name} cannot be bound: {os.strerror(error.errno or 0)}."
 
 
 def format_proc_net_address(address: Endpoint) -> str:
@@ -48,11 +51,11 @@ def format_proc_net_address(address: Endpoint) -> str:
 
 def receive_queue_bytes(text: str, names: Iterable[str]) -> int:
     """Return the bytes queued on the sockets bound to `names`, given /proc/net/udp's text."""
-    wanted = set(names)
+    name_set = set(names)
     total = 0
     for line in text.splitlines()[1:]:
         fields = line.split()
-        if len(fields) > 4 and fields[1] in wanted:
+        if len(fields) > 4 and fields[1] in name_set:
             total += int(fields[4].partition(":")[2], 16)
     return total
 

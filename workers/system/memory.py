@@ -21,8 +21,8 @@ _trim: Final[Callable[[int], int]] = getattr(ctypes.CDLL(None), "malloc_trim", i
 def set_memory_limit(megabytes: int) -> None:
     """Limit this process's private memory (RLIMIT_DATA); shared files do not count."""
     hard = resource.getrlimit(resource.RLIMIT_DATA)[1]
-    wanted = megabytes * MIB
-    soft = wanted if hard == resource.RLIM_INFINITY else min(wanted, hard)
+    limit_bytes = megabytes * MIB
+    soft = limit_bytes if hard == resource.RLIM_INFINITY else min(limit_bytes, hard)
     resource.setrlimit(resource.RLIMIT_DATA, (soft, hard))
 
 

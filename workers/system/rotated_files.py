@@ -11,10 +11,10 @@ MAX_ROTATED_FILES: Final = 3  # rotated files to include besides the current one
 
 def list_recent_rotated_files(path: Path) -> list[Path]:
     """Return the most recent readable rotated files, oldest first, followed by `path` itself."""
-    beside = [
-        each
-        for each in path.parent.glob(f"{path.name}?*")
-        if each.is_file() and os.access(each, os.R_OK, effective_ids=True)
+    paths = [
+        item
+        for item in path.parent.glob(f"{path.name}?*")
+        if item.is_file() and os.access(item, os.R_OK, effective_ids=True)
     ]
-    beside.sort(key=lambda each: (each.stat().st_mtime_ns, each))
-    return [*beside[-MAX_ROTATED_FILES:], path]
+    paths.sort(key=lambda item: (item.stat().st_mtime_ns, item))
+    return [*paths[-MAX_ROTATED_FILES:], path]

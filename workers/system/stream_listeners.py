@@ -90,20 +90,20 @@ def open_stream_listeners(config: Config) -> list[StreamListener]:
 
 def open_listening_socket(transport: int, endpoint: Endpoint) -> socket.socket:
     """Open a listening socket; raise `SocketError` with the reason on failure."""
-    made = create_freebind_socket(endpoint, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    sock = create_freebind_socket(endpoint, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        _set_options(made)  # accepted sockets inherit them
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        _set_options(sock)  # accepted sockets inherit them
         # the client sends first, so defer accept() until it has, or DEFER_ACCEPT_S passes
         if transport != TCP:
-            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_ACCEPT_S)
-        made.bind((endpoint.host, endpoint.port))
-        made.listen(BACKLOG)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, DEFER_ACCEPT_S)
+        sock.bind((endpoint.host, endpoint.port))
+        sock.listen(BACKLOG)
     except OSError as error:
-        made.close()
+        sock.close()
         name = TRANSPORT_NAMES[transport].decode()
         raise SocketError(describe_bind_error(f"{name} {endpoint}", error)) from None
-    return made
+    return sock
 
 
 def _set_options(sock: socket.socket) -> None:

@@ -22,17 +22,17 @@ CLUSTER_STATUS_BYTES: Final = (
 )  # enough for all peers of all clusters; unused space costs nothing
 
 
-def _open_cluster_state(opening: SharedFileOpenContext) -> SharedClusterState | None:
+def _open_cluster_state(context: SharedFileOpenContext) -> SharedClusterState | None:
     """Create the shared memory file for the node's cluster state, or None if clustering is off.
 
     All sharing tags start in backup state.
     """
-    node, cluster = opening.config.node.id, opening.config.cluster
+    node, cluster = context.config.node.id, context.config.cluster
     if not cluster.is_clustering_enabled:
         return None
     # Until the clocks have been compared, assume the maximum allowed skew.
     grace_s = DEFAULT_TIMING.grace_s + 2 * cluster.max_clock_lead_seconds
-    path = opening.delete_and_get_path(CLUSTER_STATE_FILE)
+    path = context.delete_and_get_path(CLUSTER_STATE_FILE)
     return SharedClusterState.create(
         path, node, cluster.sharing_tag_names, cluster.cluster_ids, grace_s
     )
@@ -46,12 +46,12 @@ def inherit_cluster_state(arena: Arena, config: Config) -> SharedClusterState:
     )
 
 
-def _open_cluster_status(opening: SharedFileOpenContext) -> SharedByteString | None:
+def _open_cluster_status(context: SharedFileOpenContext) -> SharedByteString | None:
     """Create the shared file for the clusterer's status report; None if clustering is off."""
-    if not opening.config.cluster.is_clustering_enabled:
+    if not context.config.cluster.is_clustering_enabled:
         return None
     return SharedByteString.create(
-        opening.delete_and_get_path(CLUSTER_STATUS_FILE), CLUSTER_STATUS_BYTES
+        context.delete_and_get_path(CLUSTER_STATUS_FILE), CLUSTER_STATUS_BYTES
     )
 
 

@@ -37,22 +37,27 @@ def mapped_files(tables: SharedTables) -> dict[str, Arena]:
             break
         found[_counters_file_name(number)] = further
         further = further.extension
-    found |= {script_table_file_name(name): each for name, each in tables.scripts.items()}
-    found |= {inbox_file_name(place): each for place, each in enumerate(tables.inboxes)}
-    found |= {draining_calls_file_name(place): each for place, each in enumerate(tables.kept)}
-    return {name: each.arena for name, each in found.items() if each is not None}
+    found |= {script_table_file_name(name): item for name, item in tables.scripts.items()}
+    found |= {
+        inbox_file_name(worker_index): item for worker_index, item in enumerate(tables.inboxes)
+    }
+    found |= {
+        draining_calls_file_name(worker_index): item
+        for worker_index, item in enumerate(tables.kept)
+    }
+    return {name: item.arena for name, item in found.items() if item is not None}
 
 
-def _counters_file_name(number: int) -> str:
+def _counters_file_name(file_index: int) -> str:
     """Return the name of an additional shared file for statistics counters.
 
     Such a file is needed after an in-place upgrade if the running process table has no room for the
     new version's counters.
     """
-    return f"processes-{number}.table"
+    return f"processes-{file_index}.table"
 
 
-def inherit_tables(fds: Mapping[str, int], opening: SharedFileOpenContext) -> SharedTables:
+def inherit_tables(fds: Mapping[str, int], context: SharedFileOpenContext) -> SharedTables:
     """Open the shared tables of the running server during an in-place upgrade.
 
     `fds` maps file names to the inherited file descriptors. Raise ShmError if a file's layout
@@ -67,14 +72,14 @@ def inherit_tables(fds: Mapping[str, int], opening: SharedFileOpenContext) -> Sh
 
     def table_in(file: SharedFileSpec) -> Any:
         if file.file_name in fds:
-            return find(file.file_name, lambda arena: file.from_inherited(arena, opening.config))
-        return file.open(opening)
+            return find(file.file_name, lambda arena: file.from_inherited(arena, context.config))
+        return file.open(context)
 
-    tables = assemble_tables(opening, table_in)
-    for place in range(MAX_WORKER_SLOTS):
-        if inbox_file_name(place) in fds and draining_calls_file_name(place) in fds:
-            tables.inboxes[place] = find(inbox_file_name(place), Inbox.from_arena)
-            tables.kept[place] = find(draining_calls_file_name(place), DrainingCalls.from_arena)
+    tables = assemble_tables(context, table_in)
+    for index in range(MAX_WORKER_SLOTS):
+        if inbox_file_name(index) in fds and draining_calls_file_name(index) in fds:
+            tables.inboxes[index] = find(inbox_file_name(index), Inbox.from_arena)
+            tables.kept[index] = find(draining_calls_file_name(index), DrainingCalls.from_arena)
     last = tables.slots
     for number in count(2):
         name, missing = (
@@ -85,7 +90,7 @@ def inherit_tables(fds: Mapping[str, int], opening: SharedFileOpenContext) -> Sh
             last.extension = find(name, ProcessTable.from_arena)
         elif missing > 0:
             last.extension = ProcessTable.create(
-                opening.delete_and_get_path(name), tables.slots.rows, missing
+                context.delete_and_get_path(name), tables.slots.rows, missing
             )
         else:
             break

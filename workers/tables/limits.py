@@ -25,13 +25,13 @@ FLOOD_SOURCES_FILE: Final = "sources.table"
 UNLIMITED_REQUEST_COUNT: Final = 0xFFFF_FFFF
 
 
-def _open_rate_limit_table(opening: SharedFileOpenContext) -> RateLimitTable:
+def _open_rate_limit_table(context: SharedFileOpenContext) -> RateLimitTable:
     """Create the rate limit table with the pipes declared in the configuration."""
-    settings = opening.config.ratelimit
-    path, timing = opening.delete_and_get_path(PIPES_FILE), build_pipe_timing(settings)
+    settings = context.config.ratelimit
+    path, timing = context.delete_and_get_path(PIPES_FILE), build_pipe_timing(settings)
     pipes = RateLimitTable.create(path, settings.capacity, timing, seed=secrets.randbits(63))
     pipe_view.set_pid_gains(pipes, PidGains())
-    create_configured_pipes(pipes, opening.config)
+    create_configured_pipes(pipes, context.config)
     return pipes
 
 
@@ -54,13 +54,13 @@ def create_configured_pipes(pipes: RateLimitTable, config: Config) -> None:
         pipe_view.declare_pipe(pipes, pipe.name.encode(), pipe.limit, algorithm, 0)
 
 
-def _open_flood_source_table(opening: SharedFileOpenContext) -> FloodSourceTable | None:
+def _open_flood_source_table(context: SharedFileOpenContext) -> FloodSourceTable | None:
     """Create the flood guard's source table; return None if bans are not used."""
-    settings = opening.config.flood
+    settings = context.config.flood
     if not settings.can_ban:
         return None
     return FloodSourceTable.create(
-        opening.delete_and_get_path(FLOOD_SOURCES_FILE),
+        context.delete_and_get_path(FLOOD_SOURCES_FILE),
         settings.capacity,
         unit=settings.sampling_time_unit * 1_000,
         density=settings.reqs_density_per_unit if settings.enabled else UNLIMITED_REQUEST_COUNT,

@@ -52,7 +52,7 @@ def declare_transient_file(field: str, name: str, kind: Any, *size: int) -> Shar
     return SharedFileSpec(
         field,
         name,
-        lambda opening: kind.create(opening.delete_and_get_path(name), *size),
+        lambda context: kind.create(context.delete_and_get_path(name), *size),
         make_inherited_table_wrapper(kind),
     )
 

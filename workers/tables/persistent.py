@@ -22,7 +22,7 @@ from workers.tables.opening import (
 
 MAX_QUARANTINED_FILES: Final = 3
 COPY_BATCH_SIZE: Final = 1_000
-File = TypeVar("File")
+FileT = TypeVar("FileT")
 TableType = TypeVar("TableType", bound=FileTable)
 RecordCountFunction = Callable[[bytes], int]  # returns the units that a record adds to its table
 
@@ -37,10 +37,10 @@ def declare_persistent_file(
 ) -> SharedFileSpec:
     """Declare a shared table that survives a restart; a `table_capacity` of 0 disables it."""
 
-    def opened(opening: SharedFileOpenContext) -> TableType | None:
-        table_capacity = capacity if isinstance(capacity, int) else capacity(opening.config)
+    def opened(context: SharedFileOpenContext) -> TableType | None:
+        table_capacity = capacity if isinstance(capacity, int) else capacity(context.config)
         return (
-            open_persistent_table(opening, name, table_class, table_capacity, count_record)
+            open_persistent_table(context, name, table_class, table_capacity, count_record)
             if table_capacity
             else None
         )
@@ -56,7 +56,7 @@ def declare_persistent_file(
 
 
 def open_persistent_table(
-    opening: SharedFileOpenContext,
+    context: SharedFileOpenContext,
     name: str,
     table_class: type[TableType],
     capacity: int,
@@ -67,25 +67,25 @@ def open_persistent_table(
     The table records since when its contents are complete. An intact file keeps that timestamp; a
     new or damaged one gets the current time.
     """
-    table = open_and_resize_table(opening, name, table_class, capacity, count_record)
+    table = open_and_resize_table(context, name, table_class, capacity, count_record)
     init_complete_since(table, time.time())
     return table
 
 
 def open_and_resize_table(
-    opening: SharedFileOpenContext,
+    context: SharedFileOpenContext,
     name: str,
     table_class: type[TableType],
     capacity: int,
     count_record: RecordCountFunction,
 ) -> TableType:
     """Open a persistent table and resize it to `capacity`, unless its records would not fit."""
-    path, log = opening.folder / name, opening.log
+    path, log = context.folder / name, context.log
     table = attach_existing_file(
-        path, partial(table_class.open_and_recover, boot_id=opening.boot_id), log.error
+        path, partial(table_class.open_and_recover, boot_id=context.boot_id), log.error
     )
     if table is None:
-        return create_table_file(opening, table_class, capacity, str(path))
+        return create_table_file(context, table_class, capacity, str(path))
     loaded = table.recovery_result
     log.info("table attached", file=path, **({} if loaded is None else loaded._asdict()))
     if table.capacity == capacity:
@@ -96,7 +96,7 @@ def open_and_resize_table(
         return table
     new_path = Path(f"{path}.new")
     new_path.unlink(missing_ok=True)
-    resized = create_table_file(opening, table_class, capacity, str(new_path))
+    resized = create_table_file(context, table_class, capacity, str(new_path))
     try:
         for records in iter_batches(table.scan, COPY_BATCH_SIZE):
             for key, payload in records:
@@ -115,16 +115,16 @@ def open_and_resize_table(
 
 
 def create_table_file(
-    opening: SharedFileOpenContext, table_class: type[TableType], capacity: int, path: str
+    context: SharedFileOpenContext, table_class: type[TableType], capacity: int, path: str
 ) -> TableType:
     """Create an empty table file with a random hash seed."""
     seed, now = secrets.randbits(63), int(time.time())
-    return table_class.create(path, capacity, seed=seed, boot_id=opening.boot_id, created_at=now)
+    return table_class.create(path, capacity, seed=seed, boot_id=context.boot_id, created_at=now)
 
 
 def attach_existing_file(
-    path: Path, attach: Callable[[str], File], log_error: Callable[..., None]
-) -> File | None:
+    path: Path, attach: Callable[[str], FileT], log_error: Callable[..., None]
+) -> FileT | None:
     """Map an existing shared file into memory; return None if it is missing or corrupt.
 
     A corrupt file is renamed, so that a new one can be created. Raise ShmRefused if the file may be

@@ -119,13 +119,13 @@ def load_or_create_node_secret(config: Config) -> bytes:
         return blake2b(config.node.secret.encode(), digest_size=32).digest()
     path = config.node.runtime_dir / SECRET_FILE
     try:
-        kept = path.read_bytes()
-        if len(kept) == 32:
-            return kept
+        stored = path.read_bytes()
+        if len(stored) == 32:
+            return stored
     except FileNotFoundError:
         pass
-    made = os.urandom(32)
+    secret = os.urandom(32)
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
     with os.fdopen(fd, "wb") as file:
-        file.write(made)
-    return made
+        file.write(secret)
+    return secret

@@ -29,7 +29,7 @@ def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
 
     Each table has its own file. If flood bans are enabled, a table for the bans is included.
     """
-    capacities = {name: each.capacity for name, each in config.tables.items()}
+    capacities = {name: item.capacity for name, item in config.tables.items()}
     if config.flood.can_ban:
         capacities[BANS_TABLE_NAME] = MAX_BANS
     return [
@@ -37,11 +37,11 @@ def declare_script_table_files(config: Config) -> list[SharedFileSpec]:
             name,
             script_table_file_name(name),
             ScriptRecordStore,
-            each,
+            item,
             _count_script_record,
             table_ids.SCRIPTS,
         )
-        for name, each in capacities.items()
+        for name, item in capacities.items()
     ]
 
 

@@ -68,27 +68,27 @@ EVENTS_FILE: Final = "events.ring"
 PROCESSES_FILE: Final = "processes.table"
 
 
-def _open_process_table(opening: SharedFileOpenContext) -> ProcessTable:
+def _open_process_table(context: SharedFileOpenContext) -> ProcessTable:
     """Create the process table, which holds the supervisor's children and their counters."""
-    path = opening.delete_and_get_path(PROCESSES_FILE)
+    path = context.delete_and_get_path(PROCESSES_FILE)
     return ProcessTable.create(
-        path, MAX_PROCESS_ROWS, measures.TOTAL_COLUMNS, boot_id=opening.boot_id
+        path, MAX_PROCESS_ROWS, measures.TOTAL_COLUMNS, boot_id=context.boot_id
     )
 
 
-def _open_event_queue(opening: SharedFileOpenContext) -> Inbox | None:
+def _open_event_queue(context: SharedFileOpenContext) -> Inbox | None:
     """Open the shared queue of history and webhook events, keeping events from before a restart.
 
     Return None if both the history and the webhook are disabled.
     """
-    if opening.config.control.history_hours == 0 and not opening.config.webhook.url:
+    if context.config.control.history_hours == 0 and not context.config.webhook.url:
         return None
     with suppress(ShmError):
-        events = Inbox.attach(str(opening.folder / EVENTS_FILE))
+        events = Inbox.attach(str(context.folder / EVENTS_FILE))
         if events.size == EVENT_RING_BYTES:
             return events
         events.arena.close()
-    return Inbox.create(opening.delete_and_get_path(EVENTS_FILE), EVENT_RING_BYTES)
+    return Inbox.create(context.delete_and_get_path(EVENTS_FILE), EVENT_RING_BYTES)
 
 
 FILES: Final[tuple[SharedFileSpec, ...]] = (
@@ -156,7 +156,7 @@ class SharedTables:
     subscriptions: LocationTable | None  # BLF subscriptions
     answers: QueryCacheTable | None  # database query cache; None: no database is used
     lists: SharedRowLists | None
-    more_lists: SharedRowLists | None
+    extra_row_lists: SharedRowLists | None
     nonces: NonceTable | None  # None: authentication is disabled
     inboxes: list[Inbox | None]  # per worker slot, created on first use
     kept: list[DrainingCalls | None]
@@ -165,9 +165,9 @@ class SharedTables:
     @property
     def access_tables(self) -> AccessTables | None:
         """The tables of users, domains and addresses; None if no database is used."""
-        if self.answers is None or self.lists is None or self.more_lists is None:
+        if self.answers is None or self.lists is None or self.extra_row_lists is None:
             return None
-        return AccessTables(self.answers, self.lists, self.more_lists, self.nonces)
+        return AccessTables(self.answers, self.lists, self.extra_row_lists, self.nonces)
 
     def prepare_worker_slot(self, worker_index: int, folder: Path, inbox_bytes: int) -> None:
         """Prepare the shared files of the worker slot `worker_index` for a new worker.
@@ -175,8 +175,8 @@ class SharedTables:
         The slot's inbox and its set of Call-IDs that are kept while draining are created, or
         emptied if they exist.
         """
-        inbox, kept = self.inboxes[worker_index], self.kept[worker_index]
-        if inbox is None or kept is None:
+        inbox, draining_calls = self.inboxes[worker_index], self.kept[worker_index]
+        if inbox is None or draining_calls is None:
             self.inboxes[worker_index] = Inbox.create(
                 str(folder / inbox_file_name(worker_index)), inbox_bytes
             )
@@ -185,13 +185,13 @@ class SharedTables:
             )
         else:
             inbox.clear()
-            kept.clear()
+            draining_calls.clear()
 
-    def inbox(self, place: int) -> Inbox:
+    def inbox(self, worker_index: int) -> Inbox:
         """Return the inbox of a worker slot; raise ShmError if this process has not mapped it."""
-        inbox = self.inboxes[place]
+        inbox = self.inboxes[worker_index]
         if inbox is None:
-            raise ShmError(f"worker slot {place} has never been used")
+            raise ShmError(f"worker slot {worker_index} has never been used")
         return inbox
 
     def close(self, clean: bool) -> None:
@@ -203,7 +203,7 @@ class SharedTables:
         for table in lasting:
             if table is not None:
                 table.close(clean=clean)
-        for page in (self.lists, self.more_lists, self.nonces):
+        for page in (self.lists, self.extra_row_lists, self.nonces):
             if page is not None:
                 page.close()
 
@@ -220,41 +220,41 @@ def draining_calls_file_name(worker_index: int) -> str:
 
 def open_shared_tables(config: Config, log: Log) -> SharedTables:
     """Attach or create every shared file of this node."""
-    opening = SharedFileOpenContext(config.node.runtime_dir, config, log)
+    context = SharedFileOpenContext(config.node.runtime_dir, config, log)
     worker_files = [
-        path for pattern in PER_WORKER_FILE_PATTERNS for path in opening.folder.glob(pattern)
+        path for pattern in PER_WORKER_FILE_PATTERNS for path in context.folder.glob(pattern)
     ]
     for path in [
         *worker_files,
-        *(opening.folder / each.file_name for each in FILES if not each.is_persistent),
+        *(context.folder / item.file_name for item in FILES if not item.is_persistent),
     ]:
         path.unlink(missing_ok=True)
-    tables = assemble_tables(opening, lambda file: file.open(opening))
+    tables = assemble_tables(context, lambda file: file.open(context))
     restore_bans(config, tables.scripts, tables.sources)
     workers = range(config.workers.udp)
     tables.shards.distribute_shards(list(workers))
     for worker_index in workers:
-        tables.prepare_worker_slot(worker_index, opening.folder, config.workers.inbox_bytes)
+        tables.prepare_worker_slot(worker_index, context.folder, config.workers.inbox_bytes)
         tables.places.init_slot(worker_index, 1, WorkerCommand.SERVE)
     return tables
 
 
 def assemble_tables(
-    opening: SharedFileOpenContext, open_file: Callable[[SharedFileSpec], Any]
+    context: SharedFileOpenContext, open_file: Callable[[SharedFileSpec], Any]
 ) -> SharedTables:
     """Open every shared file with the function `open_file` and return all tables.
 
     Tables that are replicated or stored in a database are set to log their writes in the change
     ring.
     """
-    opened = opening.opened_tables
+    opened = context.opened_tables
     for file in FILES:
         opened[file.field] = open_file(file)
     for file in FILES:
         if file.change_table_id and opened[file.field] is not None:
             opened[file.field].enable_change_log(opened["changes"], file.change_table_id)
     scripts = {}
-    for file in declare_script_table_files(opening.config):
+    for file in declare_script_table_files(context.config):
         scripts[file.field] = open_file(file)
         scripts[file.field].enable_change_log(opened["changes"], file.change_table_id)
     return SharedTables(

@@ -48,8 +48,8 @@ class StreamTables:
             tuple(Mailbox.open(OUTGOING_QUEUE_BYTES) for _ in range(MAX_STREAMS_SLOTS)),
             FlowTables(
                 [
-                    FlowTable.create(place, secrets.randbits(32))
-                    for place in range(MAX_STREAMS_SLOTS)
+                    FlowTable.create(index, secrets.randbits(32))
+                    for index in range(MAX_STREAMS_SLOTS)
                 ]
             ),
         )
@@ -69,21 +69,26 @@ class StreamTables:
         ]
         mailboxes = [
             Mailbox.from_inherited_fds(
-                (files[_outgoing_queue_name(place)], eventfd), _outgoing_queue_name(place)
+                (files[_outgoing_queue_name(process_index)], eventfd),
+                _outgoing_queue_name(process_index),
             )
-            for place, eventfd in enumerate(eventfds)
+            for process_index, eventfd in enumerate(eventfds)
         ]
         tables = [
             FlowTable.from_arena(
-                Arena.inherit(files[_flow_table_name(place)], _flow_table_name(place))
+                Arena.inherit(
+                    files[_flow_table_name(process_index)], _flow_table_name(process_index)
+                )
             )
-            for place in range(len(mailboxes))
+            for process_index in range(len(mailboxes))
         ]
         return cls(tuple(listeners), tuple(mailboxes), FlowTables(tables))
 
     def file_descriptors(self) -> dict[str, int]:
         """Return the descriptors of the queues and flow tables, by file name."""
-        rings = {_outgoing_queue_name(n): each.fds[0] for n, each in enumerate(self.mailboxes)}
+        rings = {
+            _outgoing_queue_name(n): mailbox.fds[0] for n, mailbox in enumerate(self.mailboxes)
+        }
         tables = {
             _flow_table_name(n): e.arena.descriptor for n, e in enumerate(self.flow_tables.tables)
         }
@@ -91,12 +96,12 @@ class StreamTables:
 
     def listener_descriptors(self) -> dict[str, int]:
         """Return the descriptors of the listening sockets, by listener ID."""
-        return {str(each.listener_id): each.fd for each in self.listeners}
+        return {str(listener.listener_id): listener.fd for listener in self.listeners}
 
     @property
     def listen_addresses(self) -> tuple[Address, ...]:
         """The listen addresses, in order of listener ID."""
-        return tuple(each.address for each in self.listeners)
+        return tuple(listener.address for listener in self.listeners)
 
     def stop_listening(self) -> None:
         """Close the listening sockets in a process that does not accept connections."""

@@ -33,7 +33,7 @@ LIST_COUNT: Final = 2
 DIALPLAN_LIST: Final = 2
 EXTRA_LIST_COUNT: Final = 1
 
-File = TypeVar("File", QueryCacheTable, NonceTable, SharedRowLists)
+FileT = TypeVar("FileT", QueryCacheTable, NonceTable, SharedRowLists)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,15 +45,15 @@ class AccessTables:
     extra_row_lists: SharedRowLists
     nonces: NonceTable | None  # None: authentication is disabled
 
-    def locate_row_list(self, number: int) -> tuple[SharedRowLists, int]:
+    def locate_row_list(self, list_id: int) -> tuple[SharedRowLists, int]:
         """Return where the shared copy of a small database table is stored.
 
-        `number` identifies the table, such as `DOMAINS_LIST`. The result is the shared file and the
-        table's index within it.
+        `list_id` identifies the table, such as `DOMAINS_LIST`. The result is the shared file and
+        the table's index within it.
         """
-        if number < LIST_COUNT:
-            return self.row_lists, number
-        return self.extra_row_lists, number - LIST_COUNT
+        if list_id < LIST_COUNT:
+            return self.row_lists, list_id
+        return self.extra_row_lists, list_id - LIST_COUNT
 
 
 def build_query_cache(settings: AuthSettings, tables: AccessTables) -> UserCache:
@@ -66,51 +66,51 @@ def build_query_cache(settings: AuthSettings, tables: AccessTables) -> UserCache
     )
 
 
-def _open_query_cache(opening: SharedFileOpenContext) -> QueryCacheTable | None:
+def _open_query_cache(context: SharedFileOpenContext) -> QueryCacheTable | None:
     """Open the shared cache of user query results; return None if no database is used."""
-    if not opening.config.needs_storage_process:
+    if not context.config.needs_storage_process:
         return None
-    capacity = opening.config.auth.cache
-    attach = partial(QueryCacheTable.open_and_recover, boot_id=opening.boot_id)
-    create = partial(create_table_file, opening, QueryCacheTable, capacity)
+    capacity = context.config.auth.cache
+    attach = partial(QueryCacheTable.open_and_recover, boot_id=context.boot_id)
+    create = partial(create_table_file, context, QueryCacheTable, capacity)
     return _reuse_or_create(
-        opening, QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity
+        context, QUERY_CACHE_FILE, attach, create, lambda table: table.capacity == capacity
     )
 
 
-def _open_row_lists(name: str, count: int, opening: SharedFileOpenContext) -> SharedRowLists | None:
+def _open_row_lists(name: str, count: int, context: SharedFileOpenContext) -> SharedRowLists | None:
     """Open a shared file that holds full copies of small database tables, such as `domain`.
 
     Return None if no database is used.
     """
-    room = opening.config.storage.list_bytes
+    list_bytes = context.config.storage.list_bytes
 
     def create(path: str) -> SharedRowLists:
-        return SharedRowLists.create(path, count, room)
+        return SharedRowLists.create(path, count, list_bytes)
 
-    if not opening.config.needs_storage_process:
+    if not context.config.needs_storage_process:
         return None
     return _reuse_or_create(
-        opening,
+        context,
         name,
         SharedRowLists.open_and_recover,
         create,
-        lambda page: page.max_list_bytes >= room,
+        lambda page: page.max_list_bytes >= list_bytes,
     )
 
 
-def _open_nonces(opening: SharedFileOpenContext) -> NonceTable | None:
+def _open_nonces(context: SharedFileOpenContext) -> NonceTable | None:
     """Open the nonce table; return None unless authentication and a database are in use."""
-    auth = opening.config.auth
+    auth = context.config.auth
 
     def create(path: str) -> NonceTable:
         now_ms = time.time_ns() // 1_000_000
         return NonceTable.create(path, auth.nonces, auth.nonce_lifetime * 1_000, now_ms)
 
-    if not (opening.config.needs_storage_process and auth.enabled):
+    if not (context.config.needs_storage_process and auth.enabled):
         return None
     return _reuse_or_create(
-        opening,
+        context,
         NONCES_FILE,
         NonceTable.open_and_recover,
         create,
@@ -126,23 +126,23 @@ def _matches_settings(nonces: NonceTable, auth: AuthSettings) -> bool:
 
 
 def _reuse_or_create(
-    opening: SharedFileOpenContext,
+    context: SharedFileOpenContext,
     name: str,
-    attach: Callable[[str], File],
-    create: Callable[[str], File],
-    fits: Callable[[File], bool],
-) -> File:
+    attach: Callable[[str], FileT],
+    create: Callable[[str], FileT],
+    fits: Callable[[FileT], bool],
+) -> FileT:
     """Open an existing shared file if it is valid and suits the settings, or create an empty one.
 
     `fits` checks the settings. Discarding the old file is safe because its contents can be fetched
     again.
     """
-    file = attach_existing_file(opening.folder / name, attach, opening.log.error)
+    file = attach_existing_file(context.folder / name, attach, context.log.error)
     if file is not None:
         if fits(file):
             return file
         file.close()
-    return create(opening.delete_and_get_path(name))
+    return create(context.delete_and_get_path(name))
 
 
 FILES: Final = (
@@ -162,7 +162,7 @@ FILES: Final = (
     ),
     SharedFileSpec(
         *(
-            "more_lists",
+            "extra_row_lists",
             EXTRA_LISTS_FILE,
             partial(_open_row_lists, EXTRA_LISTS_FILE, EXTRA_LIST_COUNT),
             make_inherited_table_wrapper(SharedRowLists),

@@ -55,25 +55,25 @@ DEFAULT_MEDIA_SETTINGS: Final = MediaSettings(rtpengine=("192.0.2.200:2223",))
 def fake_worker_options(config: Config) -> dict[str, Any]:
     """Return the `FakeWorker` keyword arguments that correspond to a configuration."""
     streams = [
-        f"{transport}:{each}={each.advertised or each}"
+        f"{transport}:{item}={item.advertised or item}"
         for transport, endpoints in config.listen.by_transport.items()
-        for each in endpoints
+        for item in endpoints
         if transport != TRANSPORT_NAMES[0].decode()
     ]
     return {
-        "listeners": tuple(f"{each}={each.advertised or each}" for each in config.listen.udp),
+        "listeners": tuple(f"{item}={item.advertised or item}" for item in config.listen.udp),
         "streams": tuple(streams),
-        "domains": tuple(each.lower().encode() for each in config.node.domains),
+        "domains": tuple(item.lower().encode() for item in config.node.domains),
         **registrar_options(config),
         "expires_jitter": 0.0,  # keep tests deterministic
     }
 
 
 def apply_config(
-    config: Config, world: FakeWorker, folder: Path, web: dict[str, tuple[int, bytes]]
+    config: Config, fake_worker: FakeWorker, folder: Path, web: dict[str, tuple[int, bytes]]
 ) -> None:
     """Apply the limits, script tables, push and media settings to a `FakeWorker`."""
-    worker = world.worker
+    worker = fake_worker.worker
     apply_worker_limits(config, worker)
     pipes = RateLimitTable.create(
         None, RATE_LIMIT_PIPE_CAPACITY, build_pipe_timing(config.ratelimit)
@@ -81,9 +81,9 @@ def apply_config(
     worker.features[Ratelimit] = build_rate_limiter(config, pipes, worker.counters)
     files = {
         name: ScriptRecordStore.create(
-            str(folder / f"table-{name}.table"), min(each.capacity, MAX_TABLE_ENTRIES)
+            str(folder / f"table-{name}.table"), min(table_settings.capacity, MAX_TABLE_ENTRIES)
         )
-        for name, each in config.tables.items()
+        for name, table_settings in config.tables.items()
     }
     worker.features[PolicyServices].tables = build_script_tables(config, files, worker)
     enable_stir_shaken(config.stir, worker)
@@ -95,16 +95,16 @@ def apply_config(
         web[PUSH_URL] = (200, b"")
         worker.features[PushNotifier] = PushNotifier(worker, worker.features[RequestStore])
     if CallTracker in worker.features and (config.media.rtpengine or config.media.table):
-        FakeMediaRelays(world, config.media)
+        FakeMediaRelays(fake_worker, config.media)
 
 
-def start_periodic_tasks(world: FakeWorker) -> None:
+def start_periodic_tasks(fake_worker: FakeWorker) -> None:
     """Make a policy's periodic tasks run as the simulated clock advances."""
     runs = PeriodicTaskRuns(NamedSharedIntegers.create(None, 2 * MAX_SCRIPT_TIMERS), 0)
-    jobs = PeriodicJobs(world.worker, runs, lambda row: True, lambda tag: True)
-    jobs.set_jobs(world.script.periodic_tasks)
-    if world.script.periodic_tasks:
-        PeriodicTaskTimer(world.worker, jobs).on_timer(0, world.now)
+    jobs = PeriodicJobs(fake_worker.worker, runs, lambda row: True, lambda tag: True)
+    jobs.set_jobs(fake_worker.script.periodic_tasks)
+    if fake_worker.script.periodic_tasks:
+        PeriodicTaskTimer(fake_worker.worker, jobs).on_timer(0, fake_worker.now)
 
 
 class PeriodicTaskTimer(TimerOwner):
@@ -170,8 +170,8 @@ class FakeBans(dict[str, float]):
 class FakeMediaRelays:
     """Fake rtpengine for policy tests: rewrites the SDP connection address to its own."""
 
-    def __init__(self, world: FakeWorker, settings: MediaSettings) -> None:
-        worker = world.worker
+    def __init__(self, fake_worker: FakeWorker, settings: MediaSettings) -> None:
+        worker = fake_worker.worker
         sets = build_media_relay_sets(settings, {}) or build_media_relay_sets(
             DEFAULT_MEDIA_SETTINGS, {}
         )
@@ -186,8 +186,8 @@ class FakeMediaRelays:
         cookie, _, body = datagram.partition(b" ")
         text = bencode_loads(body).get(b"sdp", b"")
         host = relay_address.rpartition(":")[0].strip("[]")
-        there = f"c=IN IP{6 if ':' in host else 4} {host}".encode()
+        connection_line = f"c=IN IP{6 if ':' in host else 4} {host}".encode()
         response: dict[str, BencodeValue] = {"result": "ok"}
         if text:
-            response["sdp"] = SDP_CONNECTION_PATTERN.sub(there, text)
+            response["sdp"] = SDP_CONNECTION_PATTERN.sub(connection_line, text)
         self._relay_client.on_datagram(cookie + b" " + bencode_dumps(response))

@@ -38,24 +38,24 @@ class FakeGateways:
 
     def __init__(
         self,
-        world: FakeWorker,
+        fake_worker: FakeWorker,
         sets: Mapping[str, Mapping[str, Any]],
         routes: Mapping[str, Sequence[str]],
     ) -> None:
-        self._fake_worker = world
+        self._fake_worker = fake_worker
         self._table = GatewayTable.create(None, MAX_GATEWAYS)
-        checked = {name: GatewaySetSettings.model_validate(each) for name, each in sets.items()}
+        checked = {name: GatewaySetSettings.model_validate(item) for name, item in sets.items()}
         source = GatewayDefinitionSource(Path(), self._table)
         source.reload_if_changed(checked)
-        world.worker.features[Gateways] = gateways = build_gateways(
+        fake_worker.worker.features[Gateways] = gateways = build_gateways(
             source, self._table, lambda: 0.0
         )
         gateways.load_timeouts(checked)
-        register_advertised_hostnames(world.worker, source.groups)
+        register_advertised_hostnames(fake_worker.worker, source.groups)
         if routes:
             gateways.router = _build_fake_router(gateways, routes)
         sync_gateway_disabled_flags(source, self._table, None)
-        GatewayAddresses(world.worker).refresh_addresses()
+        GatewayAddresses(fake_worker.worker).refresh_addresses()
 
     def set_gateway_state(
         self, name: str, up: bool | None, enabled: bool | None, calls: int | None
@@ -93,7 +93,7 @@ def _build_fake_router(gateways: Gateways, routes: Mapping[str, Sequence[str]]) 
                 raise SipherdError(f"routes refer to unknown gateway {name}")
         rule = DynamicRoutingRule(number, 0, ALWAYS_ACTIVE, "N", [(name, 1) for name in names])
         rules[0, prefix.encode()] = orjson.dumps([tuple(rule)])
-    known = {each.name: each for group in gateways.sets.values() for each in group.members}
+    known = {member.name: member for group in gateways.sets.values() for member in group.members}
     return DynamicRouter(
         RouteTable.create_table_file(None, rules, 0, b""), known, {}, {}, decode_routing_rules
     )

@@ -113,22 +113,23 @@ class FakeWorker:
         if dialogs is not None:
             self.dialog_table = DialogTable.create(str(folder / "dialogs.table"), dialogs.capacity)
             self.dialog_table.begin_id_epoch(1)
-            self.members = ProfileTable.create(None, 1_000, 1_000)
+            self.profile_table = ProfileTable.create(None, 1_000, 1_000)
             self.watchers = LocationTable.create(str(folder / "subscriptions.table"), 2_000)
         self.declared: dict[str, RateLimitPipeConfig] = {}
         self.listeners = [address(text.partition("=")[0]) for text in listeners]
         self.advertised = [address(text.rpartition("=")[2]) for text in listeners]
         self.streams: tuple[Address, ...] = ()
-        for way, _, text in (each.partition(":") for each in streams):
+        for transport_name, _, text in (stream.partition(":") for stream in streams):
             own, _, advertised = text.rpartition("=")
-            self.streams += (address(f"{own or advertised};transport={way}"),)
-            self.advertised.append(address(f"{advertised};transport={way}"))
+            self.streams += (address(f"{own or advertised};transport={transport_name}"),)
+            self.advertised.append(address(f"{advertised};transport={transport_name}"))
         self.domains = domains
         self.script = script
         self.capacity = capacity
         self.names = names or {}
         self.rules = RegistrarRules(
-            [*domains, *(one.host for one in self.listeners)], **{"expires_jitter": 0.0, **rules}
+            [*domains, *(listener.host for listener in self.listeners)],
+            **{"expires_jitter": 0.0, **rules},
         )
         self.log = RecordingLog()
         self.now = self.started = 1000.0
@@ -148,8 +149,10 @@ class FakeWorker:
         """Start a fresh worker with no transaction state, as after a kill -9."""
         self.layer = TransactionLayer(TimerConfig(), self.capacity)
         several = len(self.listeners) > 1
-        ways = self._listeners_for if several else None
-        identity = ServerIdentity(self.listeners, self.domains, self.streams, self.advertised, ways)
+        select_listeners = self._listeners_for if several else None
+        identity = ServerIdentity(
+            self.listeners, self.domains, self.streams, self.advertised, select_listeners
+        )
         self.worker = create_worker_context(
             self.layer,
             Signer(SECRET),
@@ -183,15 +186,17 @@ class FakeWorker:
             self.joints.resume_transfer = partial(resume_transfer, self.core)
         self.sync_clock()
 
-    def _listeners_for(self, to: Address) -> int:
-        """Return a bitmask of the listeners in the same /24 network as `to`."""
-        network = to.host.rpartition(b".")[0]
-        here = enumerate(self.listeners)
-        return sum(1 << i for i, one in here if network and one.host.startswith(network + b"."))
+    def _listeners_for(self, destination: Address) -> int:
+        """Return a bitmask of the listeners in the same /24 network as `destination`."""
+        network = destination.host.rpartition(b".")[0]
+        indexed = enumerate(self.listeners)
+        return sum(
+            1 << i for i, address in indexed if network and address.host.startswith(network + b".")
+        )
 
     def _create_tracker(self, settings: DialogSettings, worker: WorkerContext) -> DialogTracker:
         """Create a dialog tracker from `[dialog]` settings."""
-        profiles = DialogProfiles(self.members, settings.profiles, settings.profiles_no_value)
+        profiles = DialogProfiles(self.profile_table, settings.profiles, settings.profiles_no_value)
         rules = build_dialog_rules(settings, node=self.node, timer_c=181)
         store = DialogStore(
             self.dialog_table, profiles, rules, worker.clock, self.counters, self.cluster
@@ -220,8 +225,8 @@ class FakeWorker:
         for host, transport, callback in queries:
             found = self.names.get(host, ())
             if self.streams and transport in TRANSPORT_NAMES:
-                way = TRANSPORT_NAMES.index(transport)
-                found = tuple(address_with_transport(each, way) for each in found)
+                transport_id = TRANSPORT_NAMES.index(transport)
+                found = tuple(address_with_transport(address, transport_id) for address in found)
             callback(NextHopResult(found, "" if found else "no such name"))
 
     def deliver(self, data: bytes, source: Address, listener: int = 0) -> list[Sent]:

@@ -47,7 +47,7 @@ class MixedTextChecker:
     def compare(self, line: int, name: str, left: object, right: Any) -> object:
         """Evaluate a comparison in the policy, and report it if it compares bytes with str."""
         others = right if name.endswith("In") and isinstance(right, _CONTAINER_TYPES) else [right]
-        kinds = {type(each) for each in others} & {str, bytes}
+        kinds = {type(item) for item in others} & {str, bytes}
         if type(left) in (str, bytes) and kinds and type(left) not in kinds:
             self._report_once(line, "bytes are compared with str, and are never equal")
         return _COMPARISON_OPERATORS[name](left, right)
@@ -90,7 +90,7 @@ class _Instrumenter(ast.NodeTransformer):
                 node.args = [_wrap_formatted_value(value)]
             case ast.Call(func=ast.Attribute(value=ast.Constant(value=str(text)), attr="format")):
                 if "!r" not in text:
-                    node.args = [_wrap_formatted_value(each) for each in node.args]
+                    node.args = [_wrap_formatted_value(item) for item in node.args]
                     for keyword in node.keywords:
                         keyword.value = _wrap_formatted_value(keyword.value)
         return node
@@ -114,8 +114,8 @@ def load_checked_policy(path: Path) -> tuple[RoutingScript, MixedTextChecker]:
     compile_script(path)  # raises ConfigError for an unreadable file or a syntax error
     checker = MixedTextChecker(path)
     tree = ast.parse(read_script_source(path))
-    functions = [each for each in tree.body if isinstance(each, ast.AsyncFunctionDef)]
-    if not any(each.name == "on_request" and not each.decorator_list for each in functions):
+    functions = [item for item in tree.body if isinstance(item, ast.AsyncFunctionDef)]
+    if not any(item.name == "on_request" and not item.decorator_list for item in functions):
         return load_policy(path), checker
     _Instrumenter().visit(tree)
     ast.fix_missing_locations(tree)

@@ -131,7 +131,7 @@ class FakeDatabase:
         names: Fields = [column[0].encode() for column in found.description]
         return StorageResult(
             QueryStatus.ANSWERED,
-            [names, *([encode(each) for each in row] for row in rows)],
+            [names, *([encode(item) for item in row] for row in rows)],
         )
 
 
@@ -170,18 +170,18 @@ class FakeUsers:
 
 
 def enable_authentication(
-    world: FakeWorker, users: FakeUsers, config: Config, folder: Path
+    fake_worker: FakeWorker, users: FakeUsers, config: Config, folder: Path
 ) -> None:
     """Enable digest authentication in a `FakeWorker`, with the `[auth]` settings and `users`."""
     # Test users have plaintext passwords.
     settings = config.auth.model_copy(update={"calculate_ha1": True})
     config = config.model_copy(update={"auth": settings})
-    worker = world.worker
+    worker = fake_worker.worker
     table = QueryCacheTable.create(str(folder / "answers.table"), TABLE_ENTRIES)
-    answers = UserCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
-    worker.features[PolicyServices].find_password = world.script.find_password
+    user_cache = UserCache(table, ttl=600, negative_ttl=30, stale_seconds=86_400)
+    worker.features[PolicyServices].find_password = fake_worker.script.find_password
     ask = PolicyPasswords(worker, users.ask).send_query
-    worker.features[UserLookup] = UserLookup(worker, answers, ask, lambda key: None)
+    worker.features[UserLookup] = UserLookup(worker, user_cache, ask, lambda key: None)
     lifetime_ms = settings.nonce_lifetime * 1_000
     worker.features[Authentication] = Authentication(
         build_auth_rules(config, worker.identity.host),
@@ -204,10 +204,10 @@ def credentials(
     name = "Authorization" if challenge.status == 401 else "Proxy-Authorization"
     header = b"WWW-Authenticate" if challenge.status == 401 else b"Proxy-Authenticate"
     offers = [
-        {field: said.strip(b'"') for field, said in _DIGEST_PARAM_PATTERN.findall(value)}
+        {field: raw_value.strip(b'"') for field, raw_value in _DIGEST_PARAM_PATTERN.findall(value)}
         for value in challenge.named(header)
     ]
-    offer = next((each for each in offers if each.get(b"algorithm", b"MD5") == b"MD5"), offers[0])
+    offer = next((item for item in offers if item.get(b"algorithm", b"MD5") == b"MD5"), offers[0])
     realm, nonce = offer[b"realm"].decode(), offer[b"nonce"].decode()
     algorithm = offer.get(b"algorithm", b"MD5").decode()
     qop = offer.get(b"qop", b"auth").partition(b",")[0].decode()
@@ -257,11 +257,11 @@ def _dialog_settings_for_test(
     settings: DialogSettings, profiles: Sequence[str] | None, is_needed: bool
 ) -> DialogSettings | None:
     """Return the dialog settings for a test, or None if dialog tracking is off."""
-    more: dict[str, object] = {"capacity": DIALOG_CAPACITY}
+    options: dict[str, object] = {"capacity": DIALOG_CAPACITY}
     if profiles is not None:
-        more["profiles"] = tuple(profiles)
+        options["profiles"] = tuple(profiles)
     is_enabled = settings.enabled or is_needed or profiles is not None
-    return settings.model_copy(update=more) if is_enabled else None
+    return settings.model_copy(update=options) if is_enabled else None
 
 
 def _report_mixed_text(log: RecordingLog, location: str, problem: str) -> None:
@@ -316,7 +316,7 @@ class PolicyKit:
             folder,
             policy,
             names={
-                name.encode(): tuple(address(each) for each in found)
+                name.encode(): tuple(address(item) for item in found)
                 for name, found in (names or {}).items()
             },
             dialogs=_dialog_settings_for_test(config.dialog, profiles, gateways is not None),
@@ -360,13 +360,15 @@ class PolicyKit:
         lines = [f"Contact: <{contact}>" + (f";q={q}" if q else ""), "Expires: 3600"]
         lines += [f"Path: {path}", "Supported: path"] if path else []
         domain = aor.rpartition("@")[2]
-        place = source or parse_uri(contact.encode()).hostport.decode()
-        if ":" not in place.rpartition("]")[2]:
-            place += f":{SIP_PORT}"
-        message = parse(self._build_request("REGISTER", f"sip:{domain}", aor, aor, place, lines))
+        source_address = source or parse_uri(contact.encode()).hostport.decode()
+        if ":" not in source_address.rpartition("]")[2]:
+            source_address += f":{SIP_PORT}"
+        message = parse(
+            self._build_request("REGISTER", f"sip:{domain}", aor, aor, source_address, lines)
+        )
         worker = self.world.worker
         listener = worker.identity.listeners[0].hostport
-        result = worker.registrar.save(message, address(place), listener, worker.wall_ms)
+        result = worker.registrar.save(message, address(source_address), listener, worker.wall_ms)
         if result.status != 200:
             raise SipherdError(f"{contact} cannot be registered: {result.reason.decode()}")
 
@@ -375,7 +377,7 @@ class PolicyKit:
         ip, _, mask = network.partition("/")
         bits = mask or ("128" if ":" in ip else "32")
         row = [str(group), ip, bits, str(port), "any", None, info]
-        self._address_rows.append([None if each is None else each.encode() for each in row])
+        self._address_rows.append([None if item is None else item.encode() for item in row])
         self.world.worker.features[AddressGroups].replace_entries(self._address_rows)
 
     def add_rule(
@@ -383,7 +385,7 @@ class PolicyKit:
     ) -> None:
         """Add a row to the `dialplan` table: a regular expression and its replacement."""
         row = [str(plan), "0", "1", match, "0", match, replacement, None, "0", attrs]
-        self._dialplan_rows.append([None if each is None else each.encode() for each in row])
+        self._dialplan_rows.append([None if item is None else item.encode() for item in row])
         self.world.worker.features[PolicyServices].dialplan.replace_rules(self._dialplan_rows)
 
     def gateway(
@@ -514,14 +516,18 @@ class PolicyKit:
         """The logged lines, each as its event phrase and fields."""
         return [f"{event} {fields}" for _, event, fields in self.world.log.events]
 
-    def _callee_to_tag(self, request: Message, to: Address) -> str:
+    def _callee_to_tag(self, request: Message, destination: Address) -> str:
         """Return a To tag unique to each callee (RFC 3261 §8.2.6.2), even behind one address."""
-        known = self._callees.setdefault((request.call_id, to.port), [])
-        callee = (to.host, request.request_uri)
+        known = self._callees.setdefault((request.call_id, destination.port), [])
+        callee = (destination.host, request.request_uri)
         if callee not in known:
             known.append(callee)
-        place = known.index(callee)
-        return f"callee-{to.port}-{place + 1}" if place else f"callee-{to.port}"
+        callee_index = known.index(callee)
+        return (
+            f"callee-{destination.port}-{callee_index + 1}"
+            if callee_index
+            else f"callee-{destination.port}"
+        )
 
     def _send(self, data: bytes, source: Address, listener: int) -> list[Sent]:
         """Deliver a request, remembering INVITEs for a later CANCEL or ACK."""
@@ -538,9 +544,9 @@ class PolicyKit:
 
     def _ack_failures(self, sent: list[Sent]) -> list[Sent]:
         """Send the caller's ACK for each INVITE failure response in `sent`, and return `sent`."""
-        for one in sent:
+        for datagram in sent:
             try:
-                message = one.message
+                message = datagram.message
             except BadMessage:  # a 400 echoes the malformed headers
                 continue
             if message.is_request or message.status < 300 or message.cseq_method != "INVITE":
@@ -569,11 +575,15 @@ class PolicyKit:
             "Call-ID": f"kit-{number}",
             "CSeq": f"{number} {method}",
         }
-        given = {line.partition(":")[0].lower() for line in lines}
+        given_names = {line.partition(":")[0].lower() for line in lines}
         head = [
             f"{method} {uri} SIP/2.0",
             build_via_line(address(source), number),
-            *(f"{name}: {value}" for name, value in usual.items() if name.lower() not in given),
+            *(
+                f"{name}: {value}"
+                for name, value in usual.items()
+                if name.lower() not in given_names
+            ),
             *lines,
         ]
         return _build_datagram(head, body)
@@ -581,8 +591,11 @@ class PolicyKit:
 
 def build_via_line(sender: Address, number: int) -> str:
     """Build the Via header line for a request from `sender`."""
-    way, place = TRANSPORT_NAMES[sender.transport].decode().upper(), sender.hostport.decode()
-    return f"Via: SIP/2.0/{way} {place};branch=z9hG4bK-kit-{number};rport"
+    transport, hostport = (
+        TRANSPORT_NAMES[sender.transport].decode().upper(),
+        sender.hostport.decode(),
+    )
+    return f"Via: SIP/2.0/{transport} {hostport};branch=z9hG4bK-kit-{number};rport"
 
 
 def as_datagram(text: str) -> bytes:

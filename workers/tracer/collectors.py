@@ -31,7 +31,7 @@ class TraceCollector:
 
     def __init__(self, trace: Trace, kind: int = socket.SOCK_DGRAM) -> None:
         self.trace = trace
-        self.lost = 0  # dropped packets not yet added to the counter
+        self.dropped_packets = 0  # dropped packets not yet added to the counter
         self.end_reason = ""
         self.sock: socket.socket | None = None
         # status page traces are only stored by the tracer
@@ -79,11 +79,11 @@ class UdpHepCollector(TraceCollector):
                 self.sock.send(packet)
                 return
             except ConnectionRefusedError:
-                self.lost += 1
+                self.dropped_packets += 1
                 if self.trace.ends_at:
                     self.end_reason = "the collector is not listening"
             except OSError as error:  # buffer full or no route
-                self.lost += 1
+                self.dropped_packets += 1
                 if error.errno != errno.EAGAIN:  # connect() may have failed
                     self.close()
                 return
@@ -105,7 +105,7 @@ class TcpHepCollector(TraceCollector):
     def send(self, packet: bytes) -> None:
         """Queue a HEP packet until `poll()`, or drop it if the buffer is full."""
         if self.buffered_bytes + len(packet) > MAX_BUFFERED_BYTES:
-            self.lost += 1
+            self.dropped_packets += 1
             return
         self.packets.append(packet)
         self.buffered_bytes += len(packet)
@@ -154,7 +154,7 @@ class TcpHepCollector(TraceCollector):
         """Handle a lost connection: drop partly sent packets, keep the rest for the next one."""
         self.close()
         if self.unsent:
-            self.lost += self.unsent_packets
+            self.dropped_packets += self.unsent_packets
             self.buffered_bytes -= len(self.unsent)
             self.unsent = b""
         if self.trace.ends_at and (self.is_up or now >= self.connect_deadline):

@@ -81,26 +81,26 @@ class Tracer:
         return b"%d" % self._child.revision_board.get_active_revision(self._child.slot)
 
     def _prepare_reload(self, child: ChildProcessContext) -> Commit:
-        wanted = child.config.trace.hep
+        hep_address = child.config.trace.hep
 
         def commit() -> None:
             self._is_configured_trace_on = True
-            self._set_configured_collector(wanted)
+            self._set_configured_collector(hep_address)
 
         return commit
 
     def run_iteration(self, now: float, wall_ms: int) -> int:
         """Forward pending messages; return the milliseconds until the next iteration."""
         messages, wall = self._ring.pop_batch(MESSAGES_PER_BATCH), wall_ms // 1_000
-        for wanted, addresses, moment_ns, data in messages:
-            if wanted == INTERNAL_LISTENER:
+        for trace_mask, addresses, moment_ns, data in messages:
+            if trace_mask == INTERNAL_LISTENER:
                 self._on_command(data, now)
             else:
-                self._forward_message(wanted, addresses, moment_ns, data)
+                self._forward_message(trace_mask, addresses, moment_ns, data)
         for collector in list(self._collectors.values()):
             collector.poll(now)
-            self._counters.add(TRACE_DROPS, collector.lost)
-            collector.lost = 0
+            self._counters.add(TRACE_DROPS, collector.dropped_packets)
+            collector.dropped_packets = 0
             if 0 < collector.trace.ends_at <= wall:
                 collector.end_reason = "time limit reached"
             if collector.end_reason:
@@ -113,7 +113,9 @@ class Tracer:
     def _forward_message(
         self, trace_mask: int, addresses: bytes, timestamp_ns: int, data: bytes
     ) -> None:
-        collectors = [one for number, one in self._collectors.items() if trace_mask >> number & 1]
+        collectors = [
+            candidate for number, candidate in self._collectors.items() if trace_mask >> number & 1
+        ]
         if not collectors:
             return
         size = 28 if addresses[0] == IPV6_FAMILY_BYTE else 16
@@ -135,17 +137,17 @@ class Tracer:
 
         It starts a trace, stops one, or pauses or resumes tracing to the `[trace] hep` collector.
         """
-        wanted = orjson.loads(command)
-        if "begin" in wanted:
+        fields = orjson.loads(command)
+        if "begin" in fields:
             if len(self._collectors) < bounds.MAX_TRACES:
-                self._start_trace(Trace(number=self._allocate_bit(), **wanted["begin"]), now)
-        elif "end" in wanted:
+                self._start_trace(Trace(number=self._allocate_bit(), **fields["begin"]), now)
+        elif "end" in fields:
             for collector in list(self._collectors.values()):
-                if collector.trace.name == wanted["end"]:
+                if collector.trace.name == fields["end"]:
                     collector.end_reason = "stopped by command"
                     self._end_trace(collector)
         else:
-            self._is_configured_trace_on = wanted["on"]
+            self._is_configured_trace_on = fields["on"]
             self._set_configured_collector(self._child.config.trace.hep)
 
     def _allocate_bit(self) -> int:
@@ -192,6 +194,6 @@ class Tracer:
         The workers also check the list once a second.
         """
         self._active_traces_page.write(
-            encode_traces([each.trace for each in self._collectors.values()])
+            encode_traces([collector.trace for collector in self._collectors.values()])
         )
         broadcast_to_workers(self._child, InternalMessage.TRACES, b"")

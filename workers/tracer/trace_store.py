@@ -32,7 +32,7 @@ class TracedMessageRecorder:
         if self._path.exists():
             self._open()
 
-    def store_message(self, source: bytes, to: bytes, at_us: int, message: bytes) -> None:
+    def store_message(self, source: bytes, destination: bytes, at_us: int, message: bytes) -> None:
         """Store a traced message with its source and destination sockaddrs."""
         if self._child.config.control.history_hours == 0:
             return
@@ -41,9 +41,14 @@ class TracedMessageRecorder:
         found = find_call_id_offsets(message)
         if self._file is None or found <= 0:
             return
-        here, there = address_from_sockaddr(source).hostport, address_from_sockaddr(to).hostport
+        source_hostport, destination_hostport = (
+            address_from_sockaddr(source).hostport,
+            address_from_sockaddr(destination).hostport,
+        )
         call_id = message[found >> 16 : found & 0xFFFF]
-        self._file.store(TracedMessage(at_us, here, there, call_id, message))
+        self._file.store(
+            TracedMessage(at_us, source_hostport, destination_hostport, call_id, message)
+        )
 
     def tick(self, now: float, wall: int) -> None:
         """Remove the stored messages that are older than `[control] history_hours`."""

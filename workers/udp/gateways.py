@@ -52,10 +52,10 @@ class GatewayUpdater:
 
         The tables are then loaded, possibly from an old snapshot, or have proved unreadable.
         """
-        wanted = {name for name, each in self._child.config.gateways.items() if each.table}
+        table_sets = {name for name, item in self._child.config.gateways.items() if item.table}
         read = self._definitions.table_data  # an old snapshot lacks newly configured sets
         has_engines = RELAYS_KEY in read or not self._child.config.media.table
-        is_there = has_engines and wanted <= read.get("groups", {}).keys()
+        is_there = has_engines and table_sets <= read.get("groups", {}).keys()
         return is_there or self._child.tables.gateways.db_load_attempts > 0
 
     def tick(self) -> None:

@@ -134,7 +134,7 @@ class WorkerLifecycle:
         # a restart: the loop discards datagrams that have been queued too long
         if self.child.previous_heartbeat_at:
             waited_s = max(
-                (_oldest_datagram_age_s(each.fd) for each in self.loop.sockets), default=0.0
+                (_oldest_datagram_age_s(socket.fd) for socket in self.loop.sockets), default=0.0
             )
             self.loop.last_iteration_at = max(
                 self.child.previous_heartbeat_at, time.monotonic() - waited_s
@@ -147,7 +147,7 @@ class WorkerLifecycle:
 
     def _set_read_sockets(self, sockets: list[Any]) -> None:
         """Register exactly these sockets with epoll for reading."""
-        wanted_fds = {each.fd: each for each in sockets}
+        wanted_fds = {socket.fd: socket for socket in sockets}
         before = self.loop.by_descriptor
         for fd in before.keys() - wanted_fds.keys():
             self.poller.unregister(fd)
@@ -162,9 +162,9 @@ class WorkerLifecycle:
         dispatch = self.loop.dispatch
         # keep the old mapping; the shared one now belongs to the new workers
         dispatch.shards = dispatch.shards.copy()
-        kept = self.child.tables.kept[self.worker_index]
-        assert kept is not None
-        self.loop.draining_publisher = DrainingCallPublisher(kept, self.worker.layer)
+        draining_calls = self.child.tables.kept[self.worker_index]
+        assert draining_calls is not None
+        self.loop.draining_publisher = DrainingCallPublisher(draining_calls, self.worker.layer)
         self.loop.once_per_second_tasks.append(
             self.loop.draining_publisher.unpublish_finished_calls
         )
@@ -175,21 +175,21 @@ class WorkerLifecycle:
         This updates the list of old workers that still get their calls' messages, and the set of
         sockets that this worker reads.
         """
-        places = self.places
+        worker_table = self.places
         # a worker index may have been reused by a newer generation
-        own = places.generation(self.worker_index)
+        own = worker_table.generation(self.worker_index)
         self.loop.dispatch.set_draining_workers(
             [
-                each
-                for each in self.predecessors
-                if places.get_command(each.worker_index) is WorkerCommand.DRAIN
-                and places.generation(each.worker_index) < own
+                item
+                for item in self.predecessors
+                if worker_table.get_command(item.worker_index) is WorkerCommand.DRAIN
+                and worker_table.generation(item.worker_index) < own
             ]
         )
         if self.command in DRAINING_COMMANDS:
-            ours = places.retained_listeners(self.worker_index)
+            ours = worker_table.retained_listeners(self.worker_index)
             self._set_read_sockets(
-                [each for each in self.loop.sockets if ours >> each.listener & 1]
+                [item for item in self.loop.sockets if ours >> item.listener & 1]
             )
             self.reinstall_policy()
 
@@ -226,9 +226,9 @@ class WorkerLifecycle:
         if not self.places.is_stopping:
             return bool(len(layer.servers) + len(layer.clients))
         open_invites = [
-            one
-            for one in layer.servers.list_by_method("INVITE")
-            if one.state < TransactionState.COMPLETED
+            transaction
+            for transaction in layer.servers.list_by_method("INVITE")
+            if transaction.state < TransactionState.COMPLETED
         ]
         before, self.open_invite_count = self.open_invite_count, len(open_invites)
         if self.open_invite_count < before:
@@ -240,7 +240,7 @@ class WorkerLifecycle:
         if self.command is WorkerCommand.REFUSE:
             return reject_new_requests(policy, None, self.worker.counters)
         if self.command in DRAINING_COMMANDS and self.loop.sockets_being_read:
-            closing = frozenset(each.listener for each in self.loop.sockets_being_read)
+            closing = frozenset(item.listener for item in self.loop.sockets_being_read)
             return reject_new_requests(policy, closing, self.worker.counters)
         return policy
 
@@ -248,9 +248,11 @@ class WorkerLifecycle:
 def _oldest_datagram_age_s(fd: int) -> float:
     """Return how many seconds the oldest datagram has been queued in a socket, or 0."""
     with suppress(OSError), socket.socket(fileno=os.dup(fd)) as sock:
-        room = socket.CMSG_SPACE(TIMESPEC.size)
-        for *_, stamp in sock.recvmsg(0, room, socket.MSG_PEEK | socket.MSG_DONTWAIT)[1]:
-            seconds, nanoseconds = TIMESPEC.unpack(stamp)
+        ancillary_bytes = socket.CMSG_SPACE(TIMESPEC.size)
+        for *_, commit_stamp in sock.recvmsg(
+            0, ancillary_bytes, socket.MSG_PEEK | socket.MSG_DONTWAIT
+        )[1]:
+            seconds, nanoseconds = TIMESPEC.unpack(commit_stamp)
             return max(time.time() - float(seconds + nanoseconds / 1e9), 0.0)
     return 0.0
 

@@ -34,7 +34,7 @@ class NatPinger:
     ) -> None:
         self.child = child
         self.worker = worker
-        self.dispatch, self.traffic = loop.dispatch, loop.traffic
+        self.dispatcher, self.traffic = loop.dispatch, loop.traffic
         self.next_tick_at = 0.0
         self.call_id = b""
         registrar = worker.registrar
@@ -55,10 +55,10 @@ class NatPinger:
         self.next_tick_at = now + TICK_INTERVAL_S
         workers = self.child.tables.places.active_slots()
         # while tracing, responses must take the normal path to be seen
-        aside = interval and self.traffic.tap is None
-        responses, self.dispatch.keepalive_responses = (
-            self.dispatch.keepalive_responses,
-            [] if aside else None,
+        is_enabled = interval and self.traffic.tap is None
+        responses, self.dispatcher.keepalive_responses = (
+            self.dispatcher.keepalive_responses,
+            [] if is_enabled else None,
         )
         if responses:
             self._on_keepalive_responses(responses, workers)
@@ -82,9 +82,9 @@ class NatPinger:
         others = self.pings.record_ping_responses(responses, self.worker.wall_ms)
         for at in range(0, len(others), PONGS_PER_MESSAGE):
             payload = array("I", others[at : at + PONGS_PER_MESSAGE]).tobytes()
-            for place in workers:
-                if place != self.child.index:
-                    send_internal_message(self.child, place, InternalMessage.PONGS, payload)
+            for worker in workers:
+                if worker != self.child.index:
+                    send_internal_message(self.child, worker, InternalMessage.PONGS, payload)
 
     def _on_forwarded_responses(self, data: bytes) -> None:
         """Record keepalive responses that another worker received and passed on."""

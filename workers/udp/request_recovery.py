@@ -89,7 +89,7 @@ class StoredRequestRecovery:
         """Resume the orphaned requests, but after a restart only once the records are current."""
         page = self.cluster
         is_synced = page is None or all(
-            page.is_synced(each.id) for each in self.child.config.cluster.clusters
+            page.is_synced(cluster.id) for cluster in self.child.config.cluster.clusters
         )
         self.waits_for_sync = not is_synced and self.core.worker.now < self.sync_deadline
         if self.waits_for_sync:

@@ -62,15 +62,15 @@ SocketWatcher = Callable[[int, bool, bool], object]
 class _ActiveLookup:
     """State of one RFC 3263 lookup in progress: its callbacks and pending DNS answers."""
 
-    __slots__ = ("answers", "callbacks", "deadline", "hop", "pending_answer_count", "search")
+    __slots__ = ("callbacks", "deadline", "hop", "pending_query_count", "results", "search")
 
     def __init__(self, hop: NextHop, search: NextHopLookup, deadline: float) -> None:
         self.hop = hop
         self.search = search
         self.deadline = deadline
         self.callbacks: list[Callback] = []
-        self.answers: list[DnsAnswer] = []
-        self.pending_answer_count = 0
+        self.results: list[DnsAnswer] = []
+        self.pending_query_count = 0
 
 
 class WatchedFile:
@@ -86,10 +86,10 @@ class WatchedFile:
         if now < self._next_check_at:
             return False
         self._next_check_at = now + FILE_CHECK_INTERVAL_S
-        before, stamp = self._last_metadata, self._read_metadata()
-        if stamp is None or stamp == before:
+        before, commit_stamp = self._last_metadata, self._read_metadata()
+        if commit_stamp is None or commit_stamp == before:
             return False
-        self._last_metadata = stamp
+        self._last_metadata = commit_stamp
         return True
 
     def _read_metadata(self) -> tuple[int, int, int] | None:
@@ -254,14 +254,14 @@ class DnsResolver:
         self._close_channel()
 
     def _advance_lookup(
-        self, lookup: _ActiveLookup, answers: tuple[DnsAnswer, ...] | None, may_query: bool = True
+        self, lookup: _ActiveLookup, results: tuple[DnsAnswer, ...] | None, may_query: bool = True
     ) -> None:
         """Advance a lookup until it needs a DNS response or finishes, using the cache if
         possible.
         """
         while True:
             try:
-                queries = next(lookup.search) if answers is None else lookup.search.send(answers)
+                queries = next(lookup.search) if results is None else lookup.search.send(results)
             except StopIteration as end:
                 self._finish_lookup(lookup, end.value)
                 return
@@ -270,20 +270,20 @@ class DnsResolver:
                 self._finish_lookup(lookup, NextHopResult((), DNS_QUEUE_FULL))
                 return
             self._start_queries(lookup, queries)
-            if lookup.pending_answer_count:
+            if lookup.pending_query_count:
                 return
-            answers = tuple(lookup.answers)
+            results = tuple(lookup.results)
 
     def _start_queries(self, lookup: _ActiveLookup, queries: tuple[DnsQuery, ...]) -> None:
-        lookup.answers = [DnsAnswer(failed=True)] * len(queries)
-        lookup.pending_answer_count = 0
+        lookup.results = [DnsAnswer(failed=True)] * len(queries)
+        lookup.pending_query_count = 0
         now = self._clock()
         for index, query in enumerate(queries):
             known = self._cache.get(query, now)
             if known is not None:
-                lookup.answers[index] = known
+                lookup.results[index] = known
                 continue
-            lookup.pending_answer_count += 1
+            lookup.pending_query_count += 1
             waiting = self.lookups_by_query.get(query)
             if waiting is not None:
                 waiting.append((lookup, index))
@@ -298,8 +298,8 @@ class DnsResolver:
         # c-ares caches negative results for a fixed hour, so reopen the channel to clear them.
         if has_others or now - self._channel_opened_at >= self._cache.negative_ttl:
             self._close_channel()
-            for each in self.lookups_by_query:  # includes this query
-                self._submit_query(each)
+            for lookup in self.lookups_by_query:  # includes this query
+                self._submit_query(lookup)
         else:
             self._submit_query(query)
 
@@ -320,11 +320,11 @@ class DnsResolver:
         channel, self._channel = self._channel, None
         if channel is None:
             return
-        heard = list(self._undelivered_results)
+        results = list(self._undelivered_results)
         channel.cancel()
-        self._undelivered_results = deque(heard)  # drop the results of the cancelled queries
+        self._undelivered_results = deque(results)  # drop the results of the cancelled queries
         for fd in list(self._fds):
-            self._socket_changed(fd, False, False)
+            self._on_socket_state_change(fd, False, False)
         channel.close()
 
     def _open_channel(self) -> Any:
@@ -332,13 +332,13 @@ class DnsResolver:
             timeout=self._query_timeout_s,
             tries=self._tries,
             servers=self._servers or None,
-            sock_state_cb=self._socket_changed,
+            sock_state_cb=self._on_socket_state_change,
             lookups="b",
             udp_port=self._port,
             tcp_port=self._port,
         )
 
-    def _socket_changed(self, fd: int, readable: bool, writable: bool) -> None:
+    def _on_socket_state_change(self, fd: int, readable: bool, writable: bool) -> None:
         if readable or writable:
             self._fds[fd] = (bool(readable), bool(writable))
         elif self._fds.pop(fd, None) is None:
@@ -358,10 +358,10 @@ class DnsResolver:
             for lookup, index in self.lookups_by_query.pop(query, ()):
                 if self.active_lookups.get(lookup.hop) is not lookup:
                     continue  # this lookup has timed out
-                lookup.answers[index] = answer
-                lookup.pending_answer_count -= 1
-                if lookup.pending_answer_count == 0:
-                    self._advance_lookup(lookup, tuple(lookup.answers))
+                lookup.results[index] = answer
+                lookup.pending_query_count -= 1
+                if lookup.pending_query_count == 0:
+                    self._advance_lookup(lookup, tuple(lookup.results))
 
     def _finish_lookup(self, lookup: _ActiveLookup, result: NextHopResult) -> None:
         del self.active_lookups[lookup.hop]
@@ -393,8 +393,8 @@ def read_search_list(path: str) -> DnsSearchList:
             names = [value.lower().strip(b".") for value in values[:MAX_SEARCH_DOMAINS]]
             domains = tuple(name for name in names if is_dns_name(name))
         elif word == b"options":
-            given = [value[6:] for value in values if value.startswith(b"ndots:")]
-            dots = next((int(each) for each in given if each.isdigit()), dots)
+            ndots_values = [value[6:] for value in values if value.startswith(b"ndots:")]
+            dots = next((int(item) for item in ndots_values if item.isdigit()), dots)
     return DnsSearchList(domains, dots)
 
 

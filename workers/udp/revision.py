@@ -112,15 +112,15 @@ def _peer_hosts(child: ChildProcessContext) -> set[bytes]:
         hosts.update(peer.host for peer in cluster.peers.values())
         hosts.update(tag.address for tag in cluster.tags.values() if tag.address)
         hosts.update(home.rpartition(":")[0].strip("[]") for home in cluster.homes)
-    return {host.encode() for host in hosts} - {each.host for each in child.listeners}
+    return {host.encode() for host in hosts} - {listener.host for listener in child.listeners}
 
 
 def build_server_identity(child: ChildProcessContext) -> ServerIdentity:
     """Build the server's `ServerIdentity` from its listeners, advertised addresses and domains."""
     streams = () if child.stream_tables is None else child.stream_tables.listen_addresses
-    ways = create_listener_selector(child.listeners, streams)
+    listener_selector = create_listener_selector(child.listeners, streams)
     shown, hosts = advertised_addresses(child), local_host_names(child)
     node = child.config.node.id if child.config.cluster.anycast else 0
     return ServerIdentity(
-        child.listeners, configured_domains(child), streams, shown, ways, hosts, node
+        child.listeners, configured_domains(child), streams, shown, listener_selector, hosts, node
     )

@@ -62,7 +62,7 @@ class ListenerSelector:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._listener_hosts = {
-            number: _parse_ip_address(one.host) for number, one in listeners.items()
+            number: _parse_ip_address(address.host) for number, address in listeners.items()
         }
         self._query_route = query_route
         self._read_local_addresses = own_addresses

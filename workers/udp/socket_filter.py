@@ -40,9 +40,9 @@ def build_shedding_filter(salt: int, drop_threshold: int) -> list[bpf.Instructio
         (bpf.JUMP_IF_AT_LEAST, 1, 0, UDP_PAYLOAD_OFFSET + HASHED_BYTES),
         accept,
     ]
-    for place, part in enumerate(REGISTER_METHOD_WORDS):
+    for index, part in enumerate(REGISTER_METHOD_WORDS):
         code += [
-            (bpf.LOAD, 0, 0, UDP_PAYLOAD_OFFSET + 4 * place),
+            (bpf.LOAD, 0, 0, UDP_PAYLOAD_OFFSET + 4 * index),
             (bpf.JUMP_IF_EQUAL, 1, 0, part),
             accept,
         ]
@@ -128,8 +128,8 @@ class LoadSheddingSocketFilter:
         self._count_filtered_drops()
         self._drop_threshold = 0
         self._unfiltered_sockets = self._get_read_sockets()
-        for each in self._unfiltered_sockets:
-            detach_socket_filter(each.fd)
+        for unfiltered_socket in self._unfiltered_sockets:
+            detach_socket_filter(unfiltered_socket.fd)
 
     def _attach_filters(self, drop_threshold: int) -> None:
         if not self._drop_threshold:
@@ -137,8 +137,8 @@ class LoadSheddingSocketFilter:
         self._drop_threshold = drop_threshold
         code = build_shedding_filter(self._shedder.salt, drop_threshold)
         try:
-            for each in self._get_read_sockets():
-                attach_socket_filter(each.fd, code)
+            for socket in self._get_read_sockets():
+                attach_socket_filter(socket.fd, code)
         except OSError as error:  # the worker then drops them itself, as time allows
             self._log.warning("cannot attach overload filter", reason=error)
 
@@ -150,4 +150,4 @@ class LoadSheddingSocketFilter:
             self._counters.add(SHED_UNREAD, unread)
 
     def _kernel_drop_total(self) -> int:
-        return sum(each.kernel_drop_count() for each in self._get_read_sockets())
+        return sum(socket.kernel_drop_count() for socket in self._get_read_sockets())

@@ -51,5 +51,7 @@ class TraceTapInstaller:
         selection = TraceSelector(traces)
         if before is not None:
             selection.inherit_followed_calls(before.selection)
-        own = tuple(each.sockaddr[: 28 if each.is_v6 else 16] for each in identity.listeners)
+        own = tuple(
+            listener.sockaddr[: 28 if listener.is_v6 else 16] for listener in identity.listeners
+        )
         self.traffic.tap = TraceTap(self.ring, selection, own, self.traffic.counters)

@@ -22,8 +22,8 @@ USERNAME = re.compile(r"(\d{1,12}):([\w.+-]+)", re.ASCII)
 
 def user_of(username: str) -> str | None:
     """Return the user in an ephemeral username; None if it is malformed or has expired."""
-    found = USERNAME.fullmatch(username)
-    return found[2] if found and int(found[1]) > time.time() else None
+    match = USERNAME.fullmatch(username)
+    return match[2] if match and int(match[1]) > time.time() else None
 
 
 @sipherd.password_source

@@ -45,18 +45,18 @@ MEDIA_SECTION_HEAD_PATTERN: Final = re.compile(rb"(?m)^(m=[^\r\n]*(?:\r?\n[icbk]
 
 
 def find_consultation_call(
-    bridges: BridgedCalls, replaces: bytes, refer: Message
+    bridge_manager: BridgedCalls, replaces: bytes, refer: Message
 ) -> tuple[CallEnd, DialogRecord] | None:
     """Find the consultation call that the Replaces in a REFER's Refer-To names.
 
     Return the transferor's end of that call and its dialog record, or None if the call is unknown
     or cannot be used for the transfer.
     """
-    call_id, one, other = parse_internal_replaces(bridges.worker.signer, replaces)
+    call_id, to_tag, other = parse_internal_replaces(bridge_manager.worker.signer, replaces)
     own = normalize_contact(remote_target(refer))
-    asked_in = bridges.tracker.match_dialog(refer)
-    for caller_tag, callee_tag in ((other, one), (one, other)):
-        dialog = bridges.load_dialog(dialog_key(call_id, caller_tag))
+    asked_in = bridge_manager.tracker.match_dialog(refer)
+    for caller_tag, callee_tag in ((other, to_tag), (to_tag, other)):
+        dialog = bridge_manager.load_dialog(dialog_key(call_id, caller_tag))
         if dialog is None or find_leg_offset(dialog.encoded_record, callee_tag) < 0:
             continue
         # a call cannot be bridged with itself
@@ -71,31 +71,31 @@ def find_consultation_call(
             or record.transfer_state
         ):
             return None
-        places = normalize_contact(record.caller.contact), normalize_contact(leg.contact)
-        if own in places:
-            return CallEnd(dialog.key, dialog.did, callee_tag, own == places[0]), record
+        contacts = normalize_contact(record.caller.contact), normalize_contact(leg.contact)
+        if own in contacts:
+            return CallEnd(dialog.key, dialog.did, callee_tag, own == contacts[0]), record
     return None
 
 
 def cancel_early_consultation(
-    bridges: BridgedCalls, call_end: CallEnd, record: DialogRecord
+    bridge_manager: BridgedCalls, call_end: CallEnd, record: DialogRecord
 ) -> bytes:
     """Cancel a consultation call that is still ringing, and return its target's URI.
 
     The target is then called again on behalf of the transferee, because an early dialog can be
     neither bridged nor replaced at its UAS (RFC 3891 §3).
     """
-    dialog = bridges.load_dialog(call_end.key)
+    dialog = bridge_manager.load_dialog(call_end.key)
     if dialog is not None:
         dialog.edit_record(
-            partial(mark_byes_pending, reason=EndReason.CANCELLED, now=bridges.worker.wall)
+            partial(mark_byes_pending, reason=EndReason.CANCELLED, now=bridge_manager.worker.wall)
         )
-        bridges.notify_owning_worker(call_end.key)
+        bridge_manager.notify_owning_worker(call_end.key)
     return record.to_uri
 
 
 def request_target_offer(
-    bridges: BridgedCalls,
+    bridge_manager: BridgedCalls,
     key: bytes,
     transfer_state: TransferState,
     offer: bytes,
@@ -106,7 +106,7 @@ def request_target_offer(
     `offer` is the transferee's SDP, for a target that makes no usable offer itself.
     Return False if that call has ended or is used by another transfer.
     """
-    other = bridges.load_dialog(transfer_state.target_call_key)
+    other = bridge_manager.load_dialog(transfer_state.target_call_key)
 
     def ask(record: DialogRecord) -> bool:
         if record.bridge_state or (
@@ -115,27 +115,30 @@ def request_target_offer(
         ):
             return False
         if record.transfer_state:
-            asked = TransferState.decode(record.transfer_state)
+            previous_state = TransferState.decode(record.transfer_state)
         else:
-            asked = TransferState(
+            previous_state = TransferState(
                 STEP_OFFERING,
                 callee_tag=transfer_state.target_call_tag,
                 transferor_is_caller=int(not transfer_state.target_is_caller),
                 suppress_notify=1,
             )
-            asked.target_call_key, asked.connected_line = key, connected_line
-        if not record.transfer_state or asked.renegotiations != transfer_state.renegotiations:
-            asked.renegotiations, asked.transferee_updated_sdp = (
+            previous_state.target_call_key, previous_state.connected_line = key, connected_line
+        if (
+            not record.transfer_state
+            or previous_state.renegotiations != transfer_state.renegotiations
+        ):
+            previous_state.renegotiations, previous_state.transferee_updated_sdp = (
                 transfer_state.renegotiations,
                 offer,
             )
-            asked.target_reinvite_cseq = 0
-            bridges.store_transfer_and_schedule(record, asked)
+            previous_state.target_reinvite_cseq = 0
+            bridge_manager.store_transfer_and_schedule(record, previous_state)
         return True
 
     if other is None or not other.is_live or not other.edit_record(ask):
         return False
-    bridges.notify_owning_worker(transfer_state.target_call_key)
+    bridge_manager.notify_owning_worker(transfer_state.target_call_key)
     return True
 
 
@@ -147,7 +150,7 @@ class TargetOfferRequest(Reinvite):
     """
 
     def __init__(self, transfer: Transfer, transfer_state: TransferState) -> None:
-        self.bridges = transfer.bridges
+        self.bridge_manager = transfer.bridges
         end = transfer_state.transferor_end(transfer.key).opposite
         super().__init__(transfer, end, "transferee_reinvite_cseq", b"", ignore_sdp)
         if transfer_state.target_needs_offer:
@@ -171,7 +174,7 @@ class TargetOfferRequest(Reinvite):
         sent.
         """
         if not self.glare_retries:
-            self.bridges.offer_requests[self.end.key] = self
+            self.bridge_manager.offer_requests[self.call_end.key] = self
         self.on_sdp = self._on_target_offer
         super().send_reinvite()
 
@@ -183,8 +186,8 @@ class TargetOfferRequest(Reinvite):
         """
         if timer == 0:
             super().on_timer(timer, now)
-        elif self.bridges.offer_requests.get(self.end.key) is self:
-            del self.bridges.offer_requests[self.end.key]
+        elif self.bridge_manager.offer_requests.get(self.call_end.key) is self:
+            del self.bridge_manager.offer_requests[self.call_end.key]
 
     def _on_target_offer(self, raw_sdp: bytes, offer: bytes) -> None:
         """Handle the result of the re-INVITE that asked the transfer target for its SDP.
@@ -192,20 +195,25 @@ class TargetOfferRequest(Reinvite):
         The SDP, as rewritten by any media relay, or the failure is passed to the worker that runs
         the transfer.
         """
-        dialog, reply, self.on_sdp = self.transfer.load_dialog(), self.reply, ignore_sdp
-        if self.bridges.offer_requests.get(self.end.key) is not self:
+        dialog, reply, self.on_sdp = self.transfer.load_dialog(), self.final_response, ignore_sdp
+        if self.bridge_manager.offer_requests.get(self.call_end.key) is not self:
             if raw_sdp and not self.offer:  # the transfer has been abandoned
                 self.send_ack(inactive_sdp(raw_sdp))
         elif self.offer and offer:
             self._report_to_transfer(offer, b"")
-        elif (self.is_offer_refused or self._is_held(raw_sdp)) and self._retry_with_offer():
+        elif (
+            self.is_offer_withheld or self._is_target_still_on_hold(raw_sdp)
+        ) and self._retry_with_offer():
             return
         elif offer and dialog is not None and reply is not None:
-            if self._is_held(raw_sdp):
+            if self._is_target_still_on_hold(raw_sdp):
                 reply = with_sdp(reply, SDP_DIRECTION_PATTERN.sub(b"", raw_sdp))
-            tell = self._report_to_transfer
+            report_to_transfer = self._report_to_transfer
             rewrite_sdp_for_leg(
-                self.transfer.worker, dialog, reply, lambda seen: tell(extract_sdp(seen), b"")
+                self.transfer.worker,
+                dialog,
+                reply,
+                lambda seen: report_to_transfer(extract_sdp(seen), b""),
             )
         elif reply is None:
             self._report_to_transfer(b"", b"408 Refused")
@@ -214,13 +222,13 @@ class TargetOfferRequest(Reinvite):
                 b"", b"488 No Offer" if reply.status < 300 else b"%d Refused" % reply.status
             )
 
-    def _is_held(self, offer: bytes) -> bool:
+    def _is_target_still_on_hold(self, offer: bytes) -> bool:
         """Return True if the transfer target's SDP offer shows that it still considers itself on
         hold.
         """
-        found = self.bridges.find_party(self.end)
+        found = self.bridge_manager.find_party(self.call_end)
         if found is None or (
-            not self.end.is_caller and is_leg_answered_by_server(found.record, found.leg)
+            not self.call_end.is_caller and is_leg_answered_by_server(found.record, found.leg)
         ):
             return False
         return continues_hold(offer)
@@ -232,7 +240,7 @@ class TargetOfferRequest(Reinvite):
         Return False if that SDP is not known.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
-        found = self.bridges.find_party(self.end)
+        found = self.bridge_manager.find_party(self.call_end)
         if transfer_state is None or found is None or not transfer_state.transferee_updated_sdp:
             return False
         if self.received_sdp:
@@ -247,22 +255,22 @@ class TargetOfferRequest(Reinvite):
 
         If the transfer target has sent an SDP offer that is still unanswered, its 2xx gets an ACK.
         """
-        self.bridges.offer_requests.pop(self.end.key, None)
+        self.bridge_manager.offer_requests.pop(self.call_end.key, None)
         dialog = self.transfer.load_dialog()
         if transfer_state.target_needs_offer:  # the target must stop sending to the transferee
             held = inactive_sdp(transfer_state.transferee_updated_sdp)
             if transfer_state.transferee_sdp:
                 Reinvite(
-                    self.transfer, self.end, "transferor_hold_cseq", held, ignore_sdp
+                    self.transfer, self.call_end, "transferor_hold_cseq", held, ignore_sdp
                 ).send_reinvite()
         elif transfer_state.transferee_sdp:
             self.cseq = transfer_state.transferee_reinvite_cseq
             self.send_ack(transfer_state.transferee_sdp)
         if dialog is not None:
             dialog.edit_record(
-                partial(self.bridges.store_transfer_and_schedule, transfer_state=None)
+                partial(self.bridge_manager.store_transfer_and_schedule, transfer_state=None)
             )
-            _release_target(self.bridges, dialog)
+            _release_target(self.bridge_manager, dialog)
 
     def _report_to_transfer(self, offer: bytes, outcome: bytes) -> None:
         """Pass the transfer target's SDP, or a failure status, to the worker that runs the
@@ -275,7 +283,7 @@ class TargetOfferRequest(Reinvite):
         asking = (
             None
             if transfer_state is None
-            else self.bridges.load_dialog(transfer_state.target_call_key)
+            else self.bridge_manager.load_dialog(transfer_state.target_call_key)
         )
         if transfer_state is None or asking is None:
             return
@@ -294,14 +302,14 @@ class TargetOfferRequest(Reinvite):
             return True
 
         if asking.edit_record(note):
-            self.bridges.notify_owning_worker(transfer_state.target_call_key)
+            self.bridge_manager.notify_owning_worker(transfer_state.target_call_key)
 
 
 def restore_consultation(
-    bridges: BridgedCalls, transfer_state: TransferState, status: bytes
+    bridge_manager: BridgedCalls, transfer_state: TransferState, status: bytes
 ) -> None:
     """Return the transfer target to the consultation call after a failed transfer."""
-    dialog = bridges.load_dialog(transfer_state.target_call_key)
+    dialog = bridge_manager.load_dialog(transfer_state.target_call_key)
     if dialog is None:
         return
 
@@ -312,15 +320,17 @@ def restore_consultation(
             else TransferState()
         )
         asked.failure_reason, asked.transferee_sdp = status, inactive_sdp(transfer_state.target_sdp)
-        return asked.step == STEP_OFFERING and bridges.store_transfer_and_schedule(record, asked)
+        return asked.step == STEP_OFFERING and bridge_manager.store_transfer_and_schedule(
+            record, asked
+        )
 
     if dialog.edit_record(close):
-        bridges.notify_owning_worker(transfer_state.target_call_key)
+        bridge_manager.notify_owning_worker(transfer_state.target_call_key)
     else:
-        _release_target(bridges, dialog)
+        _release_target(bridge_manager, dialog)
 
 
-def _release_target(bridges: BridgedCalls, dialog: Dialog) -> None:
+def _release_target(bridge_manager: BridgedCalls, dialog: Dialog) -> None:
     """Release the transfer target after a failed attended transfer.
 
     The target's call continues as before. If that call was made only to retrieve a parked call, it
@@ -328,7 +338,7 @@ def _release_target(bridges: BridgedCalls, dialog: Dialog) -> None:
     """
     parked = read_parking_state(dialog.encoded_record)
     if parked is not None and parked.retrieved_call_key:  # the server was its only peer
-        bridges.sender.end_call(dialog, EndReason.UPSTREAM_BYE)
+        bridge_manager.sender.end_call(dialog, EndReason.UPSTREAM_BYE)
 
 
 def continues_hold(offer: bytes) -> bool:
@@ -336,10 +346,10 @@ def continues_hold(offer: bytes) -> bool:
 
     RFC 6337 §5.3 wants such a party to offer sendrecv, but many repeat their last direction.
     """
-    audio = [each for each in parse_sdp(offer).streams if each.kind == "audio" and each.port]
+    audio = [item for item in parse_sdp(offer).streams if item.kind == "audio" and item.port]
     return bool(audio) and all(
-        each.direction in ("recvonly", "inactive") or each.address in NULL_ADDRESSES
-        for each in audio
+        item.direction in ("recvonly", "inactive") or item.address in NULL_ADDRESSES
+        for item in audio
     )
 
 

@@ -157,22 +157,24 @@ class BridgedCalls:
             return None
         body = self.continue_session(call_end, body)
         try:
-            way = current_routing_to_party(self.worker, record, leg, to_caller)
+            dialog_routing = current_routing_to_party(self.worker, record, leg, to_caller)
         except BadMessage:
             return None
 
-        def build(method: str, via: bytes, here: bytes) -> bytes:
+        def build(method: str, via: bytes, local_hostport: bytes) -> bytes:
             content = RequestContent(b"", body)
-            made = build_in_dialog_request(record, leg, to_caller, method, cseq, way, via, content)
-            return externalize_request(self.worker.signer, record, leg, to_caller, made)
+            ack_request = build_in_dialog_request(
+                record, leg, to_caller, method, cseq, dialog_routing, via, content
+            )
+            return externalize_request(self.worker.signer, record, leg, to_caller, ack_request)
 
         name = b"%b %b ACK %d" % (call_end.key, call_end.tag, cseq)
-        made = AckRequest(self.worker, "ACK", name, build, ignore_status)
-        made.routing = way
-        made.is_destination_allowed = partial(
+        ack_request = AckRequest(self.worker, "ACK", name, build, ignore_status)
+        ack_request.routing = dialog_routing
+        ack_request.is_destination_allowed = partial(
             own_request_may_reach, self.worker, record, leg, to_caller, "ACK"
         )
-        return made
+        return ack_request
 
     def send_ack(self, call_end: CallEnd, cseq: int, body: bytes) -> AckRequest | None:
         """Send the ACK for a party's 2xx, and return it for 2xx retransmissions."""
@@ -192,8 +194,8 @@ class BridgedCalls:
             return None
         dialog, record, leg = found
         ack = self.send_ack(end, last_sent_cseq(leg, False), sdp_answer)
-        others = [each for each in record.callees if each.is_confirmed and each is not leg]
-        if not others:
+        legs = [callee for callee in record.callees if callee.is_confirmed and callee is not leg]
+        if not legs:
             self.sender.end_call(dialog, EndReason.DOWNSTREAM_BYE)
             return ack
         taken = [0]

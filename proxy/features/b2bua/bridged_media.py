@@ -81,12 +81,12 @@ def _connecting_dialog(worker: WorkerContext, dialog: Dialog) -> Dialog | None:
 
     The result is None unless a transfer is currently exchanging SDP between the two calls.
     """
-    bridges = worker.features[CallTracker].bridges
-    for each in (dialog, bridges.find_bridged_dialog(dialog)):
-        transfer_state = None if each is None else read_transfer_state(each.encoded_record)
+    bridge_manager = worker.features[CallTracker].bridges
+    for item in (dialog, bridge_manager.find_bridged_dialog(dialog)):
+        transfer_state = None if item is None else read_transfer_state(item.encoded_record)
         if transfer_state is not None and transfer_state.step in SDP_EXCHANGE_STEPS:
-            found: Dialog | None = bridges.load_dialog(transfer_state.target_call_key)
-            return found and (bridges.find_bridged_dialog(found) or found)
+            found: Dialog | None = bridge_manager.load_dialog(transfer_state.target_call_key)
+            return found and (bridge_manager.find_bridged_dialog(found) or found)
     return None
 
 
@@ -143,8 +143,8 @@ class BridgedMedia:
         if not extract_sdp(message):
             # the response will carry the offer
             if message.is_request and message.method == "INVITE":
-                for each in filter(has_media_relay, (self.sender_dialog, self.receiver_dialog)):
-                    self.media.rewrite_sdp(each, _with_dialog_tags(each, message), callback)
+                for item in filter(has_media_relay, (self.sender_dialog, self.receiver_dialog)):
+                    self.media.rewrite_sdp(item, _with_dialog_tags(item, message), callback)
             return False
         worker = self.media.worker
         first, last = (
@@ -168,8 +168,8 @@ class BridgedMedia:
 
     def roll_back_offer(self, dialog: Dialog, request: Message) -> None:
         """Roll back a rejected offer at both media relays; see `MediaAnchor.roll_back_offer`."""
-        for each in filter(has_media_relay, (self.receiver_dialog, self.sender_dialog)):
-            self.media.roll_back_offer(each, _with_dialog_tags(each, request))
+        for item in filter(has_media_relay, (self.receiver_dialog, self.sender_dialog)):
+            self.media.roll_back_offer(item, _with_dialog_tags(item, request))
 
 
 def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
@@ -186,7 +186,11 @@ def _with_dialog_tags(dialog: Dialog, message: Message) -> Message:
 def with_header_values(message: Message, values: dict[int, bytes]) -> Message:
     """Return a copy of a message with new values for the headers in `values`."""
     data = message.data
-    places = [message.header_line_offsets(message.first_header_index(name)) for name in values]
-    for name, _, start, end, _ in sorted(places, key=lambda place: place[2], reverse=True):
+    header_offsets = [
+        message.header_line_offsets(message.first_header_index(name)) for name in values
+    ]
+    for name, _, start, end, _ in sorted(
+        header_offsets, key=lambda offsets: offsets[2], reverse=True
+    ):
         data = data[:start] + values[name] + data[end:]
     return parse(data)

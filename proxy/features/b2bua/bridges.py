@@ -105,8 +105,8 @@ class BridgeManager(BridgedCalls):
         If this worker is running none, a new one is created, which works from the stored transfer
         state.
         """
-        found: Transfer = self.transfers.get(key) or Transfer(self, key)
-        return found
+        transfer: Transfer = self.transfers.get(key) or Transfer(self, key)
+        return transfer
 
     # -- requests from the parties ----------------------------------------------------------------
 
@@ -143,7 +143,7 @@ class BridgeManager(BridgedCalls):
             )
             transfers = list(self.transfers.values())
             if method in SESSION_METHODS and any(
-                each.yield_to_target_offer(dialog.key) for each in transfers
+                transfer.yield_to_target_offer(dialog.key) for transfer in transfers
             ):
                 found = self.tracker.match_dialog(relay.message)
                 return 481 if found is None else self.on_in_dialog_request(relay, found)
@@ -227,12 +227,12 @@ class BridgeManager(BridgedCalls):
         partner = self.find_bridged_dialog(dialog)
         if partner is None or not partner.is_live:
             return None
-        why, wall = reason or bye_end_reason(partner.from_caller), self.worker.wall
+        end_reason, wall = reason or bye_end_reason(partner.from_caller), self.worker.wall
 
         def end(record: DialogRecord) -> bool:
             if headers:
                 record.variables.setdefault(BYE_HEADERS_VARIABLE, headers)
-            return mark_byes_pending(record, why, wall)
+            return mark_byes_pending(record, end_reason, wall)
 
         partner.edit_record(end)
         return partner
@@ -244,9 +244,9 @@ class BridgeManager(BridgedCalls):
         That may be `dialog` or the dialog bridged to it. The result is None if it is neither.
         """
         found = (
-            each
-            for each in (dialog, self.find_bridged_dialog(dialog))
-            if each and has_local_callee(each)
+            item
+            for item in (dialog, self.find_bridged_dialog(dialog))
+            if item and has_local_callee(item)
         )
         return next(found, None)
 
@@ -316,8 +316,8 @@ class BridgeManager(BridgedCalls):
         if record.call_id == response.call_id:
             return with_header_values(response, values)
         message = with_header_values(response, {**values, CALL_ID: record.call_id})
-        here, hand_over = self.worker.identity.listeners[0], self.worker.hand_over
-        if hand_over is not None and hand_over(0, here.sockaddr, message.data):
+        address, hand_over = self.worker.identity.listeners[0], self.worker.hand_over
+        if hand_over is not None and hand_over(0, address.sockaddr, message.data):
             return response  # another worker has the requester; this untranslated copy is dropped
         return message
 
@@ -343,17 +343,17 @@ class BridgeManager(BridgedCalls):
         relays: Any = None if media is None else BridgedMedia(media, sender, receiver)
         return OriginRewriter(self.tracker, relays, sender, receiver)
 
-    def on_target_refresh(self, dialog: Dialog, contact: bytes, reached: bytes) -> None:
+    def on_target_refresh(self, dialog: Dialog, contact: bytes, real_address: bytes) -> None:
         """Store the new Contact of a party whose re-INVITE or UPDATE was forwarded to the other
         leg.
 
-        `dialog` is that other leg. The Contact and the real address `reached` are stored in the
-        party's own dialog.
+        `dialog` is that other leg. The Contact and the real address `real_address` are stored in
+        the party's own dialog.
         """
         partner = self.find_bridged_dialog(dialog)
         if partner is not None:
             partner.from_caller = not partner.from_caller
-            partner.on_target_refresh(contact, reached, b"", b"")
+            partner.on_target_refresh(contact, real_address, b"", b"")
 
     def store_exchanged_sdp(self, dialog: Dialog, request: Message, response: Message) -> None:
         """Store the SDP that each party received in a bridged request and its 2xx."""
@@ -468,11 +468,11 @@ class BridgeManager(BridgedCalls):
         It holds either the key of a dialog that needs processing, or a SIP response to a request
         that this worker sent.
         """
-        said = data.split(b"\r\n", 3)[3]
-        if said.startswith(RESPONSE_PREFIX):
-            self.worker.layer.match_received_message(parse(said), self.worker.now)
+        remainder = data.split(b"\r\n", 3)[3]
+        if remainder.startswith(RESPONSE_PREFIX):
+            self.worker.layer.match_received_message(parse(remainder), self.worker.now)
         else:
-            self.sender.run_due_actions(said)
+            self.sender.run_due_actions(remainder)
 
     def on_unmatched_response(self, response: Message) -> bool:
         """Handle a response without a transaction in a bridged call; return True if it was
@@ -532,11 +532,11 @@ class BridgeManager(BridgedCalls):
         method = response.cseq_method
         if method not in SESSION_METHODS or not 200 <= response.status < 300 or is_first:
             return False
-        calls = [each for each in (dialog, self.find_bridged_dialog(dialog)) if each is not None]
-        plans = [read_transfer_state(each.encoded_record) for each in calls]
+        calls = [item for item in (dialog, self.find_bridged_dialog(dialog)) if item is not None]
+        transfer_states = [read_transfer_state(item.encoded_record) for item in calls]
         if method == "INVITE" and any(
             transfer_state is not None and transfer_state.step != STEP_BRIDGED
-            for transfer_state in plans
+            for transfer_state in transfer_states
         ):
             return False
         end = CallEnd(dialog.key, dialog.did, current_callee_tag(dialog), not dialog.from_caller)
@@ -562,11 +562,11 @@ class BridgeManager(BridgedCalls):
 
     def is_transfer_active(self, key: bytes, transfer_call_key: bytes) -> bool:
         """Return True if the transfer for which the call `key` was made is still in progress."""
-        asking = self.load_dialog(transfer_call_key) if transfer_call_key else None
+        dialog = self.load_dialog(transfer_call_key) if transfer_call_key else None
         transfer_state = (
             None
-            if asking is None or not asking.is_live
-            else read_transfer_state(asking.encoded_record)
+            if dialog is None or not dialog.is_live
+            else read_transfer_state(dialog.encoded_record)
         )
         if transfer_state is None or transfer_state.step in (STEP_BRIDGED, STEP_FAILED):
             return False
@@ -625,8 +625,8 @@ def _on_surplus_callee_request(dialog: Dialog, request: Message) -> int:
 
 def enable_bridging(worker: WorkerContext, tracker: DialogTracker) -> BridgeManager:
     """Enable transfers and parking on a worker that tracks dialogs."""
-    bridges = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
+    bridge_manager = BridgeManager(worker, tracker, InDialogSender(worker, tracker))
     if CallTracker in worker.features:
-        worker.features[CallTracker].bridges = bridges
+        worker.features[CallTracker].bridges = bridge_manager
     install_media(worker, worker.features.get(MediaAnchor))  # its hooks also rewrite o= lines
-    return bridges
+    return bridge_manager

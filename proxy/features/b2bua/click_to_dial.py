@@ -156,25 +156,27 @@ class ClickToCall(Transfer):
 def start_click_to_call(core: ProxyCore, dialog: Dialog, transfer_state: TransferState) -> None:
     """Call the first party, billing the call to whichever party is a local user."""
     worker = core.worker
-    bridges: BridgeManager = worker.features[CallTracker].bridges
-    wanted, here = (
+    bridge_manager: BridgeManager = worker.features[CallTracker].bridges
+    message, here = (
         parse(transfer_state.refer),
         worker.identity.contact_address(0, b"").partition(b";")[0],
     )
-    invite = with_header_values(wanted, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (here, wanted.branch)})
-    user, nowhere = _first_local_user(worker, wanted), parse_address(b"127.0.0.1", 0)
-    started = ClickToCall(bridges, dialog.key)
+    invite = with_header_values(
+        message, {VIA: b"SIP/2.0/UDP %b;branch=%b" % (here, message.branch)}
+    )
+    user, address = _first_local_user(worker, message), parse_address(b"127.0.0.1", 0)
+    started = ClickToCall(bridge_manager, dialog.key)
     started.mark_running_on_worker()
-    call = make_billed_request(worker, invite, nowhere, 0, user)
-    AcceptedTransfer(started, transfer_state, invite, user, nowhere).inject_invite(call)
+    call = make_billed_request(worker, invite, address, 0, user)
+    AcceptedTransfer(started, transfer_state, invite, user, address).inject_invite(call)
     call.run(core.policy)
     started.refresh_heartbeat()
 
 
 def _first_local_user(worker: WorkerContext, invite: Message) -> User | None:
     """Return the first local user among an INVITE's Request-URI and From, or None."""
-    for each in (invite.request_uri, invite.from_uri):
-        uri = parse_uri(each)
+    for item in (invite.request_uri, invite.from_uri):
+        uri = parse_uri(item)
         home = worker.registrar.rules.domains.local_domain_for_host(uri.host)
         if home is not None and uri.user:
             return User(unescape_user(uri.user), home, home)

@@ -51,16 +51,19 @@ TRANSFEROR_HOLD_DELAY_S: Final = 1.0
 class MusicOnHold(TimerOwner):
     """Music on hold for the transferee while a transfer is in progress.
 
-    `key` is the key of the dialog with the media server, or empty if there is no such dialog.
+    `media_server_call_key` is the key of the dialog with the media server, or empty if there is no
+    such dialog.
     """
 
-    def __init__(self, transfer: Transfer, transferee: CallEnd, key: bytes = b"") -> None:
+    def __init__(
+        self, transfer: Transfer, transferee: CallEnd, media_server_call_key: bytes = b""
+    ) -> None:
         self.transfer = transfer
-        self.bridges = transfer.bridges
+        self.bridge_manager = transfer.bridges
         self.worker = transfer.worker
         self.transferee = transferee
-        self.key = key
-        self.call: ServerRequest | None = None  # the INVITE to the media server
+        self.media_server_call_key = media_server_call_key
+        self.media_server_invite: ServerRequest | None = None  # the INVITE to the media server
         self.media_server_tag = b""  # the media server's tag
         self.ack_request: AckRequest | None = None
         self.is_reinvite_pending = False  # a re-INVITE to the transferee is pending
@@ -82,16 +85,16 @@ class MusicOnHold(TimerOwner):
     def detach_from_media_server(self) -> None:
         """Stop handling responses from the media server."""
         self.transferor_reinvite = None
-        if self.call is not None:
-            self.bridges.loopback.handlers.pop(self.call.message.branch, None)
+        if self.media_server_invite is not None:
+            self.bridge_manager.loopback.handlers.pop(self.media_server_invite.message.branch, None)
 
     # -- the media server -------------------------------------------------------------------------
 
     def on_response(self, response: Message) -> None:
         """Handle a response to the INVITE to the media server."""
         if response.status >= 300:
-            if self.call is not None:
-                self.bridges.loopback.ack_failure(self.call)
+            if self.media_server_invite is not None:
+                self.bridge_manager.loopback.ack_failure(self.media_server_invite)
             self.skip_media_server()
         elif response.status >= 200:
             self._on_media_server_2xx(response)
@@ -113,26 +116,26 @@ class MusicOnHold(TimerOwner):
             return
         self.media_server_tag = response.to_tag
         _, transfer_state = self.transfer.load_dialog_and_state()
-        said, connect = extract_sdp(response), partial(self._connect_media_server, response)
+        raw_sdp, connect = extract_sdp(response), partial(self._connect_media_server, response)
         if (
             transfer_state is None
             or transfer_state.step != STEP_CALLING_TARGET
-            or not said
+            or not raw_sdp
             or transfer_state.interim_answer_sdp
             or transfer_state.bye_pending
         ):
             connect(b"", b"")
         elif self.transfer.offer_request is not None and transfer_state.interim_ack_cseq:
             go_on = self._block_steps_until(connect)
-            own = self.transfer.offer_request.received_sdp
-            self.transfer.answer_open_offer(said, lambda: go_on(own, b""))
+            received_sdp = self.transfer.offer_request.received_sdp
+            self.transfer.answer_open_offer(raw_sdp, lambda: go_on(received_sdp, b""))
         else:
-            self.send_hold_offer(said, connect)
+            self.send_hold_offer(raw_sdp, connect)
 
     def _reject_late_2xx(self, response: Message) -> AckRequest | None:
         """Send ACK and BYE for a media server's unwanted 2xx."""
         return self.transfer.reject_late_2xx(
-            response, None if self.call is None else self.call.message
+            response, None if self.media_server_invite is None else self.media_server_invite.message
         )
 
     def _connect_media_server(self, response: Message, raw_sdp: bytes, sdp_answer: bytes) -> None:
@@ -141,7 +144,7 @@ class MusicOnHold(TimerOwner):
 
         If the transferee gave no answer, that call is ended instead.
         """
-        dialog = self.bridges.load_dialog(self.key)
+        dialog = self.bridge_manager.load_dialog(self.media_server_call_key)
         if dialog is None:
             return
         if not raw_sdp:
@@ -158,8 +161,8 @@ class MusicOnHold(TimerOwner):
             return leg is not None
 
         if dialog.edit_record(take):
-            end = CallEnd(self.key, b"", self.media_server_tag, False)
-            self.ack_request = self.bridges.send_ack(end, number[0], sdp_answer)
+            end = CallEnd(self.media_server_call_key, b"", self.media_server_tag, False)
+            self.ack_request = self.bridge_manager.send_ack(end, number[0], sdp_answer)
             self.transferee_sdp = raw_sdp
             self.worker.layer.timers.start(self.worker.now, TRANSFEROR_HOLD_DELAY_S, self, 0)
 
@@ -184,7 +187,7 @@ class MusicOnHold(TimerOwner):
     def request_transferee_offer(self, invite: Callable[[bytes], None]) -> None:
         """Ask the transferee for an offer, then call `invite` with it (empty if it has none)."""
 
-        def offered(said: bytes, offer: bytes) -> None:
+        def offered(raw_sdp: bytes, offer: bytes) -> None:
             _, transfer_state = self.transfer.load_dialog_and_state()
             if transfer_state is None:
                 return
@@ -208,10 +211,10 @@ class MusicOnHold(TimerOwner):
         result.
         """
 
-        def note(said: bytes, answer: bytes) -> None:
-            if said:
+        def note(raw_sdp: bytes, answer: bytes) -> None:
+            if raw_sdp:
                 self.transfer.set_stored_state_fields(moh_offer_sdp=offer)
-            on_sdp(said, answer)
+            on_sdp(raw_sdp, answer)
 
         self._reinvite_transferee("moh_reinvite_cseq", offer, note)
 
@@ -242,9 +245,9 @@ class MusicOnHold(TimerOwner):
         postponed steps.
         """
 
-        def go_on(said: bytes, answer: bytes) -> None:
+        def go_on(raw_sdp: bytes, answer: bytes) -> None:
             self.is_reinvite_pending = False
-            on_sdp(said, answer)
+            on_sdp(raw_sdp, answer)
             steps, self.deferred_steps = self.deferred_steps, []
             for step in steps:
                 step()
@@ -260,13 +263,13 @@ class MusicOnHold(TimerOwner):
             and transfer_state.step == STEP_CALLING_TARGET
             and transfer_state.has_both_parties
         ):
-            leaver, held = (
+            call_end, held = (
                 transfer_state.transferor_end(self.transfer.key),
                 inactive_sdp(self.transferee_sdp),
             )
             self.transfer.is_hold_pending = True
             Reinvite(
-                self.transfer, leaver, "transferor_hold_cseq", held, self._on_transferor_held
+                self.transfer, call_end, "transferor_hold_cseq", held, self._on_transferor_held
             ).send_reinvite()
 
     def _on_transferor_held(self, raw_sdp: bytes, sdp_answer: bytes) -> None:
@@ -277,9 +280,9 @@ class MusicOnHold(TimerOwner):
         """Reconnect transferee and transferor after the transfer has failed."""
         if transfer_state.transferor_offer_cseq and self._offer_to_transferor():
             return
-        leaver = transfer_state.transferor_end(self.transfer.key)
+        call_end = transfer_state.transferor_end(self.transfer.key)
         self.transferor_reinvite = Reinvite(
-            self.transfer, leaver, "transferor_reinvite_cseq", b"", self._on_transferor_offer
+            self.transfer, call_end, "transferor_reinvite_cseq", b"", self._on_transferor_offer
         )
         self.transferor_reinvite.send_reinvite()
 
@@ -291,9 +294,9 @@ class MusicOnHold(TimerOwner):
         request = self.transferor_reinvite
         if offer:
             self._reinvite_transferee("return_reinvite_cseq", offer, self._on_transferee_answer)
-        elif request is None or not request.is_offer_refused or not self._offer_to_transferor():
+        elif request is None or not request.is_offer_withheld or not self._offer_to_transferor():
             self.transfer.close()
-            self.bridges.end_call(self.transfer.key, EndReason.UPSTREAM_BYE)
+            self.bridge_manager.end_call(self.transfer.key, EndReason.UPSTREAM_BYE)
 
     def _offer_to_transferor(self) -> bool:
         """After a failed transfer, send the transferor a re-INVITE with the transferee's SDP.
@@ -302,7 +305,7 @@ class MusicOnHold(TimerOwner):
         SDP is not known.
         """
         _, transfer_state = self.transfer.load_dialog_and_state()
-        found = self.bridges.find_party(self.transferee)
+        found = self.bridge_manager.find_party(self.transferee)
         if transfer_state is None or found is None:
             return False
         offer = reusable_sdp_offer(found.dialog, self.transferee)
@@ -313,9 +316,9 @@ class MusicOnHold(TimerOwner):
             )  # it has yet to pass this call's media relay
         if not offer:
             return False
-        leaver, self.transferor_reinvite = transfer_state.transferor_end(self.transfer.key), None
+        call_end, self.transferor_reinvite = transfer_state.transferor_end(self.transfer.key), None
         Reinvite(
-            self.transfer, leaver, "transferor_offer_cseq", offer, self._on_transferor_answer
+            self.transfer, call_end, "transferor_offer_cseq", offer, self._on_transferor_answer
         ).send_reinvite()
         return True
 

@@ -56,9 +56,9 @@ ResponseHandler = Callable[[Message], bool]
 class LocalCallee:
     """The built-in UAS with which a worker itself answers calls to park or to retrieve a call."""
 
-    def __init__(self, calls: BridgedCalls) -> None:
-        self.calls = calls
-        self.worker = calls.worker
+    def __init__(self, bridged_calls: BridgedCalls) -> None:
+        self.bridged_calls = bridged_calls
+        self.worker = bridged_calls.worker
         self.retransmissions: dict[bytes, Retransmitted2xx] = {}  # 2xx responses that await an ACK
 
     # -- requests from callers --------------------------------------------------------------------
@@ -76,9 +76,9 @@ class LocalCallee:
             media.anchor_call(dialog, MediaSession())
         listener: Address = self.worker.identity.listeners[relay.listener]
 
-        def respond(said: Message) -> None:
-            dialog.on_answer(said, listener.uri_target, listener.hostport)
-            self._send_200(request, said)
+        def respond(response: Message) -> None:
+            dialog.on_answer(response, listener.uri_target, listener.hostport)
+            self._send_200(request, response)
 
         self._accept_request(request, dialog, dialog, media, respond)
         if request.answered == 200:  # otherwise the call ends with the policy, freeing its slot
@@ -128,16 +128,16 @@ class LocalCallee:
         )
 
         def reply(seen: Message) -> None:
-            said = self._build_200(built, extract_sdp(seen), local_dialog, relay.listener)
-            _via_media_relay(media, dialog, unhide_response(self.worker, said), tell)
+            response = self._build_200(built, extract_sdp(seen), local_dialog, relay.listener)
+            _via_media_relay(media, dialog, unhide_response(self.worker, response), tell)
 
-        def tell(said: Message) -> None:
-            is_caller = said.from_tag == dialog_caller_tag(dialog)
-            tag = said.to_tag if is_caller else said.from_tag
+        def tell(response: Message) -> None:
+            is_caller = response.from_tag == dialog_caller_tag(dialog)
+            tag = response.to_tag if is_caller else response.from_tag
             party = CallEnd(dialog.key, dialog.did, tag, is_caller)
-            respond(with_next_version(self.calls.tracker, party, said))
-            if (call := self.calls.load_dialog(dialog.key)) is not None:
-                store_sent_sdp(call, party, extract_sdp(said))
+            respond(with_next_version(self.bridged_calls.tracker, party, response))
+            if (call := self.bridged_calls.load_dialog(dialog.key)) is not None:
+                store_sent_sdp(call, party, extract_sdp(response))
 
         _via_media_relay(media, dialog, request.message, reply)
 
@@ -159,10 +159,10 @@ class LocalCallee:
             if parked.answer_sdp and offer == parked.offer_sdp:
                 body = parked.answer_sdp
             headers += b"Content-Type: application/sdp\r\n"
-        made = build_response(
+        response = build_response(
             request, 200, b"OK", parked.local_tag, headers, body, record_route=True
         )
-        return parse(made)
+        return parse(response)
 
     def _send_200(self, request: ServerRequest, ok_response: Message) -> None:
         """Send a 200 response; for an INVITE, retransmit it until the ACK arrives."""
@@ -210,15 +210,15 @@ class LocalCallee:
         """Handle a server-generated request to the built-in UAS; `on_response` receives the
         response.
         """
-        dialog = self.calls.load_dialog(record.key)
+        dialog = self.bridged_calls.load_dialog(record.key)
         parked = None if dialog is None else read_parking_state(dialog.encoded_record)
         if dialog is None or parked is None:
             return
         if method == "ACK":
             self.start_music_or_retrieval(dialog)
         elif method == "INVITE" and on_response is not None:
-            asked = request_for_media_relay(record, leg, False, method, cseq, body)
-            on_response(self._build_200(asked, body, dialog, 0))
+            message = request_for_media_relay(record, leg, False, method, cseq, body)
+            on_response(self._build_200(message, body, dialog, 0))
         elif method == "BYE" and dialog.is_live:
             if MediaAnchor in self.worker.features:
                 stop_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
@@ -231,7 +231,7 @@ class LocalCallee:
         """
         parked = read_parking_state(dialog.encoded_record)
         if parked is not None and parked.retrieved_call_key:
-            self.calls.sender.run_due_actions(dialog.key)
+            self.bridged_calls.sender.run_due_actions(dialog.key)
         elif MediaAnchor in self.worker.features:
             start_music(self.worker.features[MediaAnchor], dialog, dialog_caller_tag(dialog))
 
@@ -244,23 +244,25 @@ class Retransmitted2xx(TimerOwner):
         registry: dict[bytes, Retransmitted2xx],
         invite_key: bytes,
         datagram: bytes,
-        server: Transaction,
+        server_transaction: Transaction,
     ) -> None:
         self.pending_by_key = registry  # retransmission stops when the entry is removed
-        self.name = invite_key
+        self.invite_key = invite_key
         self.datagram = datagram
-        self.server = server
-        self.elapsed_s: float = server.layer.t1
+        self.server_transaction = server_transaction
+        self.elapsed_s: float = server_transaction.layer.t1
 
     def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the 2xx, unless it was acknowledged or 64*T1 has passed."""
-        layer = self.server.layer
-        if self.pending_by_key.get(self.name) is not self:
+        layer = self.server_transaction.layer
+        if self.pending_by_key.get(self.invite_key) is not self:
             return
         if self.elapsed_s >= layer.transaction_timeout:
-            del self.pending_by_key[self.name]
+            del self.pending_by_key[self.invite_key]
             return
-        layer.send_stateless(self.datagram, self.server.address, self.server.listener)
+        layer.send_stateless(
+            self.datagram, self.server_transaction.address, self.server_transaction.listener
+        )
         pause = min(self.elapsed_s + layer.t1, layer.t2)  # twice the previous interval
         self.elapsed_s += pause
         layer.timers.start(now, pause, self, 0)

@@ -43,9 +43,9 @@ class Loopback(TimerOwner):
         """Dispatch the queued responses to their handlers."""
         while self.queued_responses:
             message = internalize_response(self.worker.signer, parse(self.queued_responses.pop(0)))
-            hear = self.handlers.get(message.branch)
-            if hear is not None:
-                hear(message)
+            handler = self.handlers.get(message.branch)
+            if handler is not None:
+                handler(message)
 
     def inject_request(
         self, request: ServerRequest, receiver: Address, handler: LoopbackHandler

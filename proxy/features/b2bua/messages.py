@@ -47,6 +47,6 @@ class AckRequest(ClientRequest):
         if listener >= 0 and (
             self.is_destination_allowed is None or self.is_destination_allowed(address)
         ):
-            here = identity.contact_address(listener, self.our_name)
-            datagram = self.build("ACK", self._via(listener, b"ACK"), here)
+            local_hostport = identity.contact_address(listener, self.our_name)
+            datagram = self.build("ACK", self._via(listener, b"ACK"), local_hostport)
             self.worker.layer.send_stateless(datagram, address, listener)

@@ -52,11 +52,11 @@ def reusable_sdp_offer(dialog: Dialog, call_end: CallEnd) -> bytes:
     else:
         side = find_party_leg(record, call_end)
         text = b"" if side is None else side.sdp
-    places = parse_sdp(text).addresses
+    addresses = parse_sdp(text).addresses
     if (
-        not places
+        not addresses
         or SINGLE_USE_ATTRIBUTES.search(text)
-        or not set(places).isdisjoint(NULL_ADDRESSES)
+        or not set(addresses).isdisjoint(NULL_ADDRESSES)
     ):
         return b""
     return SDP_DIRECTION_PATTERN.sub(b"", text)  # the party may be on hold
@@ -70,14 +70,14 @@ def is_sdp_compatible(current_sdp: bytes, offered_sdp: bytes, peer_answer: bytes
     peer's answer. The new SDP must have the same addresses and transport as the first, and all
     codecs of the second.
     """
-    streams = [parse_sdp(each).streams for each in (current_sdp, offered_sdp, peer_answer)]
-    if len({len(each) for each in streams}) > 1:
+    streams = [parse_sdp(item).streams for item in (current_sdp, offered_sdp, peer_answer)]
+    if len({len(item) for item in streams}) > 1:
         return False
     for now, before, other in zip(*streams, strict=True):
         if not now.port and not other.port:
             continue
-        place = (now.port, now.address, now.protocol, now.direction)
-        if place != (before.port, before.address, before.protocol, before.direction):
+        media_endpoint = (now.port, now.address, now.protocol, now.direction)
+        if media_endpoint != (before.port, before.address, before.protocol, before.direction):
             return False
         if not set(other.codecs) <= set(now.codecs):
             return False
@@ -90,7 +90,10 @@ def is_valid_sdp_answer(sdp: bytes, offer: bytes) -> bool:
     Payload types must match too, because some phones receive only those that they send.
     """
     taken, offered = (
-        [(each.kind, each.protocol, each.direction, {*each.codecs}) for each in found.streams]
+        [
+            (stream.kind, stream.protocol, stream.direction, {*stream.codecs})
+            for stream in found.streams
+        ]
         for found in map(parse_sdp, (sdp, offer))
     )
     return taken == offered != [] and {*RTPMAP.findall(sdp)} == {*RTPMAP.findall(offer)}
@@ -99,8 +102,8 @@ def is_valid_sdp_answer(sdp: bytes, offer: bytes) -> bool:
 def has_media_address_changed(sdp: bytes, previous_sdp: bytes) -> bool:
     """Return True if two SDPs differ in any media address or port."""
     places = [
-        [(stream.port, stream.address) for stream in parse_sdp(each).streams]
-        for each in (sdp, previous_sdp)
+        [(stream.port, stream.address) for stream in parse_sdp(item).streams]
+        for item in (sdp, previous_sdp)
     ]
     return places[0] != places[1]
 
@@ -122,8 +125,8 @@ class TransfereeOfferRequest(Reinvite):
 
         Return False if no offer is waiting for an answer or the call is gone.
         """
-        found = self.transfer.bridges.find_party(self.end)
-        has_refused = self.reply is not None and not self.received_sdp
+        found = self.transfer.bridges.find_party(self.call_end)
+        has_refused = self.final_response is not None and not self.received_sdp
         if found is None or self.is_answered or has_refused:
             return False
         dialog, record, leg = found
@@ -133,19 +136,19 @@ class TransfereeOfferRequest(Reinvite):
             self.send_ack(extract_sdp(message))
             on_done()
 
-        said = self.received_sdp or (record.caller if self.end.is_caller else leg).sdp
+        party_sdp = self.received_sdp or (record.caller if self.call_end.is_caller else leg).sdp
         ack = request_for_media_relay(
-            record, leg, self.end.is_caller, "ACK", self.cseq, sdp or inactive_sdp(said)
+            record, leg, self.call_end.is_caller, "ACK", self.cseq, sdp or inactive_sdp(party_sdp)
         )
         rewrite_sdp_for_leg(self.transfer.worker, dialog, ack, send)
         return True
 
-    def send_ack(self, answer: bytes) -> None:
+    def send_ack(self, sdp_answer: bytes) -> None:
         """Store the SDP answer in the transfer state, then send it to the transferee in the ACK."""
         if self.transfer.set_stored_state_fields(
-            interim_answer_sdp=answer, moh_reinvite_cseq=self.cseq
+            interim_answer_sdp=sdp_answer, moh_reinvite_cseq=self.cseq
         ):
-            super().send_ack(answer)
+            super().send_ack(sdp_answer)
 
 
 def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> None:
@@ -155,10 +158,14 @@ def on_transferee_offer(transfer: Transfer, raw_sdp: bytes, offer: bytes) -> Non
     hold, it is offered the target's SDP instead.
     """
     request = transfer.offer_request
-    if request is None or request.reply is None or not (offer or request.is_offer_refused):
+    if (
+        request is None
+        or request.final_response is None
+        or not (offer or request.is_offer_withheld)
+    ):
         transfer.abort_after_answer(b"488 Not Acceptable Here")
     elif offer and not continues_hold(offer):
-        transfer.pass_sdp_to_target(request.reply)
+        transfer.pass_sdp_to_target(request.final_response)
     elif not offer or not request.send_answer(b"", partial(_offer_to_transferee, transfer)):
         _offer_to_transferee(transfer, interim_ack_cseq=0)
 
@@ -178,7 +185,7 @@ class TransfereeReinvite(Reinvite):
             moved,
             "transferee_reinvite_cseq",
             transfer_state.target_sdp,
-            partial(_on_transferee_gone, transfer),
+            partial(_on_transferee_hung_up, transfer),
         )
         self.connected_line = connected_line_header(
             transfer.bridges.tracker, transfer_state.target_end
@@ -186,7 +193,7 @@ class TransfereeReinvite(Reinvite):
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status: continue, fail the transfer, or back off after glare."""
-        reply = self.reply
+        reply = self.final_response
         if status == REQUEST_PENDING:
             self.transfer.back_off_after_glare()
         elif reply is None:
@@ -199,7 +206,7 @@ class TransfereeReinvite(Reinvite):
             self.transfer.abort_after_answer(b"%d %b" % (reply.status, reply.reason))
 
 
-def _on_transferee_gone(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
+def _on_transferee_hung_up(transfer: Transfer, raw_sdp: bytes, sdp_answer: bytes) -> None:
     """Fail the transfer with 481 because the transferee has hung up."""
     transfer.abort_after_answer(b"481 Call/Transaction Does Not Exist")
 

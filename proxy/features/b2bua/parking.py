@@ -52,29 +52,31 @@ if TYPE_CHECKING:
     from proxy.features.b2bua.bridges import BridgeManager
 
 STATUS_BUSY_HERE: Final = 486
-ON_HANG_UP_ORIGIN: Final = b"on_hang_up"  # recorded instead of the transferor
+REDIRECT_ON_HANG_UP_COMMAND: Final = b"on_hang_up"  # recorded instead of the transferor
 MAX_PARK_SECONDS: Final = 86_400
 NO_TIMEOUT_S: Final = 10 * 365 * MAX_PARK_SECONDS
 
 
-def park(request: ProxyRequest, place: bytes, seconds: int, back_to: bytes, music: bytes) -> bool:
-    """Park a caller in the slot `place`; return False if the slot is occupied."""
+def park(
+    request: ProxyRequest, slot_name: bytes, seconds: int, recall_uri: bytes, music: bytes
+) -> bool:
+    """Park a caller in the slot `slot_name`; return False if the slot is occupied."""
     if not 1 <= seconds <= MAX_PARK_SECONDS:
         raise ValueError(
             f"the parking time must be 1 to {MAX_PARK_SECONDS} seconds, not {seconds!r}"
         )
-    for each in filter(None, (back_to, music)):
-        if not is_sip_uri(each):
-            raise ValueError(f"{each!r} is not a SIP URI that can be called")
+    for item in filter(None, (recall_uri, music)):
+        if not is_sip_uri(item):
+            raise ValueError(f"{item!r} is not a SIP URI that can be called")
     dialog = _create_waiting_dialog(request)
     if dialog is None:
         return True
-    aor = _slot_aor(request, place)
+    aor = _slot_aor(request, slot_name)
     if not dialog.join_profile(PARKED_PROFILE, aor, 1):
         request.fallback_status, request.refuser = STATUS_BUSY_HERE, LIMIT + PARKED_PROFILE
         return False
     until = request.worker.wall + seconds
-    parked = ParkingState(b"", aor, seconds, until, back_to)
+    parked = ParkingState(b"", aor, seconds, until, recall_uri)
     if music:
         dialog.edit_record(partial(store_parking_state, parked=parked))
         request.set_request_uri(music)
@@ -100,24 +102,27 @@ def redirect_on_hang_up(request: ProxyRequest, uri: bytes) -> None:
 
 async def retrieve_parked_call(request: ProxyRequest, slot_name: bytes, allow_anyone: bool) -> bool:
     """Connect the caller to the call parked in the slot `slot_name`; False if the slot is empty."""
-    taker = await authenticate(request) if needs_authentication(request) else None
-    if reject_unauthorized_pickup(request, taker, allow_anyone):
+    user = await authenticate(request) if needs_authentication(request) else None
+    if reject_unauthorized_pickup(request, user, allow_anyone):
         return True
-    bridges: BridgeManager = _require_call_tracker(request).bridges
-    waiting, message = _find_parked_call(bridges, _slot_aor(request, slot_name)), request.message
+    bridge_manager: BridgeManager = _require_call_tracker(request).bridges
+    waiting, message = (
+        _find_parked_call(bridge_manager, _slot_aor(request, slot_name)),
+        request.message,
+    )
     if waiting is None or waiting.key == dialog_key(message.call_id, message.from_tag):
         return False  # or it holds this very call, whose INVITE is being rerun after a worker crash
     dialog = _create_waiting_dialog(request)
     if dialog is None:
         return True
-    wanted = ParkingState(expires_at=request.worker.wall, retrieved_call_key=waiting.key)
-    offer, told = storable_sdp(message), _parked_party_sdp(waiting)
-    if not is_media_anchored(dialog) and is_valid_sdp_answer(told, offer):
-        wanted.offer_sdp, wanted.answer_sdp = offer, told
+    parking_state = ParkingState(expires_at=request.worker.wall, retrieved_call_key=waiting.key)
+    offer, parked_sdp = storable_sdp(message), _parked_party_sdp(waiting)
+    if not is_media_anchored(dialog) and is_valid_sdp_answer(parked_sdp, offer):
+        parking_state.offer_sdp, parking_state.answer_sdp = offer, parked_sdp
     if request.is_from_us:
         parked_party = CallEnd(waiting.key, waiting.did, b"", True)
-        wanted.connected_line = connected_line_header(bridges.tracker, parked_party)
-    bridges.local_callee.answer_call(request, dialog, wanted)
+        parking_state.connected_line = connected_line_header(bridge_manager.tracker, parked_party)
+    bridge_manager.local_callee.answer_call(request, dialog, parking_state)
     return True
 
 
@@ -150,35 +155,35 @@ def _slot_aor(request: ProxyRequest, slot: bytes) -> bytes:
     return domains.aor_key_for_uri(parse_uri(uri_with(request.uri, slot, None, None)))
 
 
-def _find_parked_call(bridges: BridgeManager, slot: bytes) -> Dialog | None:
+def _find_parked_call(bridge_manager: BridgeManager, slot: bytes) -> Dialog | None:
     """Return the dialog of the call that is parked in a slot, or None.
 
     A call that is already being retrieved, or that belongs to another node, is not returned.
     """
-    store = bridges.tracker.store
+    store = bridge_manager.tracker.store
     key = store.profiles.make_table_key(PARKED_PROFILE, slot)
     for hash32 in store.profiles.table.list_dialog_hashes(key):
         for name, _, _ in store.table.bucket_records(hash32):
-            found = bridges.load_dialog(name)
+            dialog = bridge_manager.load_dialog(name)
             if (
-                found is None
-                or not found.is_live
-                or not store.is_responsible_for(found.encoded_record)
+                dialog is None
+                or not dialog.is_live
+                or not store.is_responsible_for(dialog.encoded_record)
             ):
                 continue
-            parked = read_parking_state(found.encoded_record)
+            parked = read_parking_state(dialog.encoded_record)
             if parked is None or parked.slot != slot:
                 continue
-            transfer_state = read_transfer_state(found.encoded_record)
+            transfer_state = read_transfer_state(dialog.encoded_record)
             if transfer_state is not None and not transfer_state.is_caller_replaced(name):
                 continue
             # otherwise it is still ringing at the media server
-            if _waiting_callee_tag(found.record(), parked):
-                return found
+            if _waiting_callee_tag(dialog.record(), parked):
+                return dialog
     return None
 
 
-def _is_parking_in_progress(bridges: BridgeManager, dialog: Dialog) -> bool:
+def _is_parking_in_progress(bridge_manager: BridgeManager, dialog: Dialog) -> bool:
     """Return True while the transfer that parks a call is still in progress."""
     transfer_state, bridge = (
         read_transfer_state(dialog.encoded_record),
@@ -188,9 +193,9 @@ def _is_parking_in_progress(bridges: BridgeManager, dialog: Dialog) -> bool:
         return transfer_state.is_caller_replaced(dialog.key)
     if bridge is None:
         return False
-    return bridges.is_transfer_active(
+    return bridge_manager.is_transfer_active(
         dialog.key, bridge.transfer_call_key
-    ) or bridges.is_being_transferred(dialog.key)
+    ) or bridge_manager.is_being_transferred(dialog.key)
 
 
 def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
@@ -204,23 +209,27 @@ def _parked_party_sdp(parked_dialog: Dialog) -> bytes:
     )
 
 
-def run_parking_actions(bridges: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
+def run_parking_actions(
+    bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingState
+) -> None:
     """Take the next step for a call that is parked or is retrieving a parked call.
 
     If its ACK was lost, the call is treated as confirmed. A retrieving call is bridged to the
     parked one. A parked call whose time is up is transferred back (recall), or ended if there is no
     recall target.
     """
-    if bridges.local_callee.has_missed_ack(dialog, parked):
+    if bridge_manager.local_callee.has_missed_ack(dialog, parked):
         dialog.edit_record(_confirm_without_ack)
-        bridges.local_callee.start_music_or_retrieval(dialog)
+        bridge_manager.local_callee.start_music_or_retrieval(dialog)
     elif parked.retrieved_call_key:
         if dialog.state == DialogState.CONFIRMED:
-            _bridge_parked_call(bridges, dialog, parked)
-    elif parked.expires_at > bridges.worker.wall or _is_parking_in_progress(bridges, dialog):
+            _bridge_parked_call(bridge_manager, dialog, parked)
+    elif parked.expires_at > bridge_manager.worker.wall or _is_parking_in_progress(
+        bridge_manager, dialog
+    ):
         return
-    elif not start_recall(bridges, dialog, parked):
-        bridges.sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
+    elif not start_recall(bridge_manager, dialog, parked):
+        bridge_manager.sender.end_call(dialog, EndReason.LIFETIME_TIMEOUT)
 
 
 def _confirm_without_ack(record: DialogRecord) -> bool:
@@ -229,19 +238,22 @@ def _confirm_without_ack(record: DialogRecord) -> bool:
     return True
 
 
-def start_recall(bridges: BridgeManager, dialog: Dialog, parked: ParkingState) -> bool:
+def start_recall(bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingState) -> bool:
     """Transfer a waiting caller to its recall target, by default the user who parked the call.
 
     Return False if there is no such target.
     """
-    target, wall = parked.recall_uri or parking_user_uri(dialog.record()), bridges.worker.wall
+    target, wall = (
+        parked.recall_uri or parking_user_uri(dialog.record()),
+        bridge_manager.worker.wall,
+    )
     if not target:
         return False
     name = b"parked %b %d" % (dialog.key, parked.expires_at)
-    chance = bridges.worker.signer.via_branch_for_own_request(name)[len(BRANCH_COOKIE) :]
-    leaver = CallEnd(dialog.key, dialog.did, _waiting_callee_tag(dialog.record(), parked), False)
+    chance = bridge_manager.worker.signer.via_branch_for_own_request(name)[len(BRANCH_COOKIE) :]
+    call_end = CallEnd(dialog.key, dialog.did, _waiting_callee_tag(dialog.record(), parked), False)
     transfer_state = make_server_initiated_transfer(
-        leaver, target, chance, parked.slot or ON_HANG_UP_ORIGIN
+        call_end, target, chance, parked.slot or REDIRECT_ON_HANG_UP_COMMAND
     )
     parked.expires_at = wall + parked.recall_after_s
 
@@ -253,7 +265,7 @@ def start_recall(bridges: BridgeManager, dialog: Dialog, parked: ParkingState) -
         return True
 
     if dialog.edit_record(call):
-        bridges.sender.run_due_actions(dialog.key)
+        bridge_manager.sender.run_due_actions(dialog.key)
     return True
 
 
@@ -273,17 +285,19 @@ def parking_user_uri(record: DialogRecord) -> bytes:
     return b"sip:" + account if account else record.from_uri
 
 
-def _bridge_parked_call(bridges: BridgeManager, dialog: Dialog, parked: ParkingState) -> None:
+def _bridge_parked_call(
+    bridge_manager: BridgeManager, dialog: Dialog, parked: ParkingState
+) -> None:
     """Start connecting a parked call to the call that retrieves it.
 
     If the parked call is no longer available, the retrieving call is ended.
     """
-    waiting = bridges.load_dialog(parked.retrieved_call_key)
-    there = None if waiting is None else read_parking_state(waiting.encoded_record)
-    if waiting is not None and waiting.is_live and there is not None:
-        if _is_parking_in_progress(bridges, waiting):
+    waiting = bridge_manager.load_dialog(parked.retrieved_call_key)
+    parked_state = None if waiting is None else read_parking_state(waiting.encoded_record)
+    if waiting is not None and waiting.is_live and parked_state is not None:
+        if _is_parking_in_progress(bridge_manager, waiting):
             return  # the retrieving call stays due and is retried
-        tag = _waiting_callee_tag(waiting.record(), there)
+        tag = _waiting_callee_tag(waiting.record(), parked_state)
         transfer_state = TransferState(
             STEP_AWAITING_OFFER,
             callee_tag=tag,
@@ -300,11 +314,11 @@ def _bridge_parked_call(bridges: BridgeManager, dialog: Dialog, parked: ParkingS
         def want(record: DialogRecord) -> bool:
             if record.transfer_state:
                 return TransferState.decode(record.transfer_state).target_call_key == dialog.key
-            record.next_check_at = bridges.worker.wall
+            record.next_check_at = bridge_manager.worker.wall
             store_transfer_state(record, transfer_state)
             return True
 
         if waiting.edit_record(want):
-            bridges.notify_owning_worker(waiting.key)
+            bridge_manager.notify_owning_worker(waiting.key)
             return
-    bridges.sender.end_call(dialog, EndReason.UPSTREAM_BYE)
+    bridge_manager.sender.end_call(dialog, EndReason.UPSTREAM_BYE)

@@ -15,7 +15,7 @@ from proxy.features.b2bua.refer import decode_billed_user, make_server_initiated
 from proxy.sip.header_ids import TO
 from proxy.sip.message import parse
 
-RECALL_ORIGIN: Final = b"recall"  # recorded instead of the transferor
+RECALL_COMMAND: Final = b"recall"  # recorded instead of the transferor
 
 
 def may_recall(transfer_state: TransferState) -> bool:
@@ -52,7 +52,7 @@ def build_recall_state(signer: Signer, key: bytes, failed: TransferState) -> Tra
     ]
     shown = parse(failed.refer).header(TO) or b""
     transfer_state = make_server_initiated_transfer(
-        failed.transferor_end(key), user_uri(user), token, RECALL_ORIGIN, shown
+        failed.transferor_end(key), user_uri(user), token, RECALL_COMMAND, shown
     )
     transfer_state.billed_user, transfer_state.transferor_left = failed.billed_user, 1
     transfer_state.moh_call_key, transfer_state.moh_offer_sdp = (

@@ -47,8 +47,8 @@ def parse_refer_to(
         return None
     try:
         address = parse_name_addr(value)
-        named, _, headers = address.uri.partition(b"?")
-        uri, replaces = parse_uri(named), _replaces_from_uri_headers(headers)
+        target_uri, _, headers = address.uri.partition(b"?")
+        uri, replaces = parse_uri(target_uri), _replaces_from_uri_headers(headers)
         method = uri.param(b"method") or b"INVITE"
         if method.upper() != b"INVITE" or not (uri.is_sip or uri.scheme == b"tel"):
             return None
@@ -56,13 +56,13 @@ def parse_refer_to(
         if uri.scheme == b"tel":
             home = home or _default_uri(refer, domains)
             number = uri.user.partition(b";")[0].translate(None, VISUAL_SEPARATORS)
-            return ReferTarget(uri_with(home, number, None, None) if home else named, replaces)
+            return ReferTarget(uri_with(home, number, None, None) if home else target_uri, replaces)
         own = {
-            parse_uri(each).host for each in map(_uri_of_contact, refer.named(b"Contact")) if each
+            parse_uri(item).host for item in map(_uri_of_contact, refer.named(b"Contact")) if item
         }
         if home is not None and is_phone and uri.user and uri.host in own:
             return ReferTarget(uri_with(home, uri.user, None, None), replaces)
-        return ReferTarget(_without_method(named), replaces)
+        return ReferTarget(_without_method(target_uri), replaces)
     except (BadMessage, ValueError):
         return None
 
@@ -152,7 +152,9 @@ def _uri_of_contact(value: bytes) -> bytes:
 def _without_method(uri: bytes) -> bytes:
     """Return a URI without its `method` parameter."""
     head, *params = uri.split(b";")
-    return b";".join([head, *(each for each in params if not each.lower().startswith(b"method="))])
+    return b";".join(
+        [head, *(param for param in params if not param.lower().startswith(b"method="))]
+    )
 
 
 def _replaces_from_uri_headers(headers: bytes) -> bytes:
@@ -160,8 +162,8 @@ def _replaces_from_uri_headers(headers: bytes) -> bytes:
 
     Raises ValueError if it contains line breaks or control characters.
     """
-    for each in headers.split(b"&"):
-        name, _, value = each.partition(b"=")
+    for part in headers.split(b"&"):
+        name, _, value = part.partition(b"=")
         if name.lower() == b"replaces":
             plain = unquote_to_bytes(value)
             validate_header_value(plain)

@@ -103,7 +103,7 @@ class AcceptedTransfer:
         transferee_address: Address,
     ) -> None:
         self.transfer = transfer
-        self.plan = transfer_state
+        self.transfer_state = transfer_state
         self.invite = invite
         self.user = user
         # the transferee's address, for which responses are prepared
@@ -129,20 +129,20 @@ class AcceptedTransfer:
         transfer.bridges.loopback.inject_request(
             call, self.transferee_address, transfer.on_response
         )
-        _track_transfer_call(call, self.plan, self.user, transfer.key)
-        if self.plan.moh_uri == HOLD_WITHOUT_MUSIC:
+        _track_transfer_call(call, self.transfer_state, self.user, transfer.key)
+        if self.transfer_state.moh_uri == HOLD_WITHOUT_MUSIC:
             self._hold_transferee()
-        elif self.plan.moh_uri:
+        elif self.transfer_state.moh_uri:
             self._start_music_on_hold(type(call))
         # the transferee's offer awaits an answer
-        elif self.plan.interim_ack_cseq and not self.plan.interim_answer_sdp:
+        elif self.transfer_state.interim_ack_cseq and not self.transfer_state.interim_answer_sdp:
             transfer.start_offer_timer(
-                OPEN_OFFER_TIMEOUT_S if self.plan.sdp_offered_to_target else 0.0
+                OPEN_OFFER_TIMEOUT_S if self.transfer_state.sdp_offered_to_target else 0.0
             )
 
     def _hold_transferee(self) -> None:
         """Put the transferee on hold, if its SDP is known."""
-        transfer, transfer_state = self.transfer, self.plan
+        transfer, transfer_state = self.transfer, self.transfer_state
         dialog = transfer.load_dialog()
         if dialog is not None and transfer_state.sdp_offered_to_target:
             waits = transfer.music_on_hold = MusicOnHold(
@@ -150,17 +150,24 @@ class AcceptedTransfer:
             )
             waits.send_hold_offer(
                 inactive_sdp(transfer_state.sdp_offered_to_target),
-                lambda said, answer: None if answer else waits.skip_media_server(),
+                lambda raw_sdp, answer: None if answer else waits.skip_media_server(),
             )
 
     def _start_music_on_hold(self, request_class: type[ServerRequest]) -> None:
         """Call the music-on-hold server for the transferee, unless that call is already over."""
-        bridges, transfer_state, worker = self.transfer.bridges, self.plan, self.transfer.worker
+        bridge_manager, transfer_state, worker = (
+            self.transfer.bridges,
+            self.transfer_state,
+            self.transfer.worker,
+        )
         tag = _tag_from_refer(worker, b"music", parse(transfer_state.refer))
         key = transfer_state.moh_call_key or new_call_key(self.transfer.key, tag)
-        dialog, known = bridges.load_dialog(self.transfer.key), bridges.load_dialog(key)
+        dialog, known = (
+            bridge_manager.load_dialog(self.transfer.key),
+            bridge_manager.load_dialog(key),
+        )
         moved = None if dialog is None else transferee_party(dialog, transfer_state)
-        other = None if moved is None else bridges.load_dialog(moved.key)
+        other = None if moved is None else bridge_manager.load_dialog(moved.key)
         if (
             moved is None
             or other is None
@@ -179,7 +186,7 @@ class AcceptedTransfer:
         self.transfer.music_on_hold = waits
 
         def invite(offer: bytes) -> None:
-            made = _build_transfer_invite(
+            music_invite = _build_transfer_invite(
                 worker,
                 transfer_state,
                 moved,
@@ -188,10 +195,10 @@ class AcceptedTransfer:
                 ReferTarget(transfer_state.moh_uri),
                 offer,
             )
-            call = waits.call = request_class(
-                worker, made, self.transferee_address, transfer_state.listener
+            call = waits.media_server_invite = request_class(
+                worker, music_invite, self.transferee_address, transfer_state.listener
             )
-            bridges.loopback.inject_request(call, self.transferee_address, waits.on_response)
+            bridge_manager.loopback.inject_request(call, self.transferee_address, waits.on_response)
             _track_transfer_call(call, transfer_state, self.user, self.transfer.key)
             call.relaying.hiding = _inherited_hiding(record, moved)
             call.run(_relay_to_request_uri)
@@ -215,7 +222,7 @@ async def accept_refer(
     worker = request.worker
     if CallTracker not in worker.features:
         raise RuntimeError("transfer() needs [dialog] enabled = true")
-    bridges: BridgeManager = worker.features[CallTracker].bridges
+    bridge_manager: BridgeManager = worker.features[CallTracker].bridges
     if request.method != "REFER" or not request.came_by_our_route:
         raise ValueError("transfer() needs an in-dialog REFER")
     domains = worker.registrar.rules.domains
@@ -241,15 +248,15 @@ async def accept_refer(
     )
     transfer_state.needs_transferee_offer = int(renegotiate)
     transfer_state.release_transferor, transfer_state.moh_uri = int(notify == "never"), music
-    found = find_consultation_call(bridges, refer_target.replaces, request.message)
+    found = find_consultation_call(bridge_manager, refer_target.replaces, request.message)
     if found is None:
-        return _start_transfer(request, bridges, refer_target, user, transfer_state)
+        return _start_transfer(request, bridge_manager, refer_target, user, transfer_state)
     end, record = found
     if record.state != DialogState.EARLY:
-        return _start_transfer(request, bridges, refer_target, user, transfer_state, end)
-    refer_target = ReferTarget(cancel_early_consultation(bridges, end, record))
+        return _start_transfer(request, bridge_manager, refer_target, user, transfer_state, end)
+    refer_target = ReferTarget(cancel_early_consultation(bridge_manager, end, record))
     await request.pause(DELAY_AFTER_CANCEL_S)  # let the target's phone process the CANCEL first
-    return _start_transfer(request, bridges, refer_target, user, transfer_state)
+    return _start_transfer(request, bridge_manager, refer_target, user, transfer_state)
 
 
 async def billed_user(request: ProxyRequest) -> User | None:
@@ -297,7 +304,7 @@ async def _authorize_party(request: ProxyRequest) -> User | None:
 
 def _start_transfer(
     request: ProxyRequest,
-    bridges: BridgeManager,
+    bridge_manager: BridgeManager,
     refer_target: ReferTarget,
     user: User | None,
     transfer_state: TransferState,
@@ -325,25 +332,25 @@ def _start_transfer(
         plan = transfer_state
         _fill_state_from_refer(plan, request, dialog, refer_target, user, call_end)
         if not dialog.edit_record(
-            partial(bridges.store_transfer_and_schedule, transfer_state=plan)
+            partial(bridge_manager.store_transfer_and_schedule, transfer_state=plan)
         ):
             request.reply(503)
             return None
         worker.counters.add(TRANSFERS, 1)
-    has_to_call = bridges.needs_invite_to_target(plan)
-    accepted = prepare_target_call(bridges, dialog, plan, user) if has_to_call else None
+    has_to_call = bridge_manager.needs_invite_to_target(plan)
+    accepted = prepare_target_call(bridge_manager, dialog, plan, user) if has_to_call else None
     if accepted is None and has_to_call:
         request.reply(481)
         return None
     request.reply(202, headers=b"Refer-Sub: false\r\n" if has_refer_sub_false(refer) else b"")
     if plan.release_transferor:
-        bridges.get_or_create_transfer(dialog.key).release_transferor_early()
+        bridge_manager.get_or_create_transfer(dialog.key).release_transferor_early()
     elif plan.step not in (STEP_BRIDGED, STEP_FAILED):
-        bridges.get_or_create_transfer(dialog.key).notify_transferor(
+        bridge_manager.get_or_create_transfer(dialog.key).notify_transferor(
             plan.notified_status or b"100 Trying"
         )
     if not has_to_call:
-        bridges.sender.run_due_actions(dialog.key)
+        bridge_manager.sender.run_due_actions(dialog.key)
     return accepted
 
 
@@ -393,31 +400,33 @@ def _fill_state_from_refer(
 
 
 def prepare_target_call(
-    bridges: BridgeManager, dialog: Dialog, transfer_state: TransferState, user: User | None
+    bridge_manager: BridgeManager, dialog: Dialog, transfer_state: TransferState, user: User | None
 ) -> AcceptedTransfer | None:
     """Build the INVITE to the transfer target; it is identical when rebuilt after a crash."""
     moved = transferee_party(dialog, transfer_state)
-    other = bridges.load_dialog(moved.key)
+    other = bridge_manager.load_dialog(moved.key)
     record = None if other is None else other.record()
     side = None if record is None else find_party_leg(record, moved)
     if other is None or record is None or side is None:
         return None
     if transfer_state.interim_answer_sdp:
-        bridges.send_ack(moved, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp)
-    transfer = Transfer(bridges, dialog.key)
+        bridge_manager.send_ack(
+            moved, transfer_state.interim_ack_cseq, transfer_state.interim_answer_sdp
+        )
+    transfer = Transfer(bridge_manager, dialog.key)
     transfer.mark_running_on_worker()
     # otherwise the INVITE may already have been sent
     if (
         not transfer_state.sdp_offered_to_target
-        and bridges.load_dialog(transfer_state.target_call_key) is None
+        and bridge_manager.load_dialog(transfer_state.target_call_key) is None
     ):
         transfer_state.sdp_offered_to_target = reusable_sdp_offer(other, moved)
         transfer.set_stored_state_fields(sdp_offered_to_target=transfer_state.sdp_offered_to_target)
     refer_target = ReferTarget(transfer_state.target, transfer_state.replaces)
     key, offer = transfer_state.target_call_key, transfer_state.sdp_offered_to_target
-    headers = _diverter_headers(bridges.worker, transfer_state, user, record, moved)
+    headers = _diverter_headers(bridge_manager.worker, transfer_state, user, record, moved)
     invite = _build_transfer_invite(
-        bridges.worker, transfer_state, moved, other, key, refer_target, offer, headers
+        bridge_manager.worker, transfer_state, moved, other, key, refer_target, offer, headers
     )
     seen = record.source if moved.is_caller else side.destination
     # with a media relay, the relay receives the SDP instead
@@ -473,11 +482,13 @@ def _build_transfer_invite(
         identity = strip_identity_headers(identity)
     if key != transfer_state.target_call_key:  # music on hold
         identity = b""
-    here = worker.identity.contact_address(transfer_state.listener, b"").partition(b";")[0]
+    local_hostport = worker.identity.contact_address(transfer_state.listener, b"").partition(b";")[
+        0
+    ]
     branch = _branch_from_refer(
         worker, refer, b"transfer " if key == transfer_state.target_call_key else b"music "
     )
-    via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (here, branch)
+    via = b"Via: SIP/2.0/UDP %b;branch=%b\r\n" % (local_hostport, branch)
     side = find_party_leg(record, transferee) or Leg()
     name = transferee_name_addr(refer, record, transferee)
     return parse(
@@ -491,7 +502,7 @@ def _inherited_hiding(record: DialogRecord, call_end: CallEnd) -> TopologyHiding
     if hiding_state is None:
         return None
     return TopologyHidingState(
-        bytes(each for each in hiding_state.flags if each in FLAG_KEEP_USER + FLAG_B2BUA),
+        bytes(flag for flag in hiding_state.flags if flag in FLAG_KEEP_USER + FLAG_B2BUA),
         hiding_state.call_id_prefix,
     )
 
@@ -510,8 +521,8 @@ def _branch_from_refer(worker: WorkerContext, refer: Message, purpose: bytes) ->
 
 def _tag_from_refer(worker: WorkerContext, purpose: bytes, refer: Message) -> bytes:
     """Return a local tag that is derived from a REFER."""
-    said = b"%b %b %b %d" % (purpose, refer.call_id, refer.from_tag, refer.cseq)
-    return worker.signer.via_branch_for_own_request(said)[len(BRANCH_COOKIE) :]
+    seed = b"%b %b %b %d" % (purpose, refer.call_id, refer.from_tag, refer.cseq)
+    return worker.signer.via_branch_for_own_request(seed)[len(BRANCH_COOKIE) :]
 
 
 def _track_transfer_call(
@@ -555,18 +566,18 @@ class PolicyHandover(Pending):
     The policy coroutine is suspended for the REFER and resumed with the INVITE as its request.
     """
 
-    def __init__(self, refer: ServerRequest, call: ServerRequest) -> None:
+    def __init__(self, refer: ServerRequest, invite: ServerRequest) -> None:
         super().__init__()
         self.refer: ServerRequest | None = refer
-        self.call: ServerRequest | None = call
+        self.invite: ServerRequest | None = invite
         self.in_progress = True
         worker = refer.worker
         worker.layer.timers.start(worker.now, 0.0, self, 0)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Move the suspended coroutine to the INVITE and resume it there."""
-        refer, call = self.refer, self.call
-        self.refer = self.call = self.waiter = None
+        refer, call = self.refer, self.invite
+        self.refer = self.invite = self.waiter = None
         if refer is None or call is None or refer.coroutine is None:
             return
         coroutine, refer.coroutine, refer.awaited = refer.coroutine, None, None

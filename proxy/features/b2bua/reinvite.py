@@ -57,7 +57,7 @@ class Reinvite(TimerOwner):
         on_sdp: SdpCallback,
     ) -> None:
         self.transfer = transfer
-        self.end = call_end
+        self.call_end = call_end
         self.cseq_field = cseq_field
         self.offer = offer
         self.on_sdp = on_sdp
@@ -65,19 +65,19 @@ class Reinvite(TimerOwner):
         self.glare_retries = 0
         self.sent_sdp = b""  # the offer after the media relay has rewritten it
         self.connected_line = b""  # header line that names the party's new peer
-        self.reply: Message | None = None
+        self.final_response: Message | None = None
         self.ack_request: AckRequest | None = None
 
     @property
     def received_sdp(self) -> bytes:
         """The SDP of the 2xx; empty for a failure, whose SDP is no offer (RFC 3261 §21.4.26)."""
-        reply = self.reply
+        reply = self.final_response
         return b"" if reply is None or reply.status >= 300 else extract_sdp(reply)
 
     @property
-    def is_offer_refused(self) -> bool:
+    def is_offer_withheld(self) -> bool:
         """True if the party is still in the call, but has responded without the requested offer."""
-        reply = self.reply
+        reply = self.final_response
         if reply is None or self.offer or self.received_sdp:
             return False
         return reply.status not in STATUSES_UNRELATED_TO_SDP
@@ -90,7 +90,7 @@ class Reinvite(TimerOwner):
             if transfer_state is None
             else getattr(transfer_state, self.cseq_field) or self.allocate_cseq()
         )
-        found = self.transfer.bridges.find_party(self.end)
+        found = self.transfer.bridges.find_party(self.call_end)
         if found is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
@@ -99,25 +99,25 @@ class Reinvite(TimerOwner):
         def send(message: Message) -> None:
             self.sent_sdp = extract_sdp(message)
             headers, worker = (
-                reinvite_timer_headers(record, self.end.is_caller),
+                reinvite_timer_headers(record, self.call_end.is_caller),
                 self.transfer.worker,
             )
             if self.connected_line and shows_connected_line(
-                worker, record, leg, self.end.is_caller
+                worker, record, leg, self.call_end.is_caller
             ):
                 headers += self.connected_line
             content = RequestContent(headers, self.sent_sdp)
-            party = CallEnd(record.key, b"", leg.tag, self.end.is_caller)
+            party = CallEnd(record.key, b"", leg.tag, self.call_end.is_caller)
             self.transfer.reinvite_seeds[party] = via_branch_seed(party, "INVITE", self.cseq)
-            what = ("INVITE", self.cseq, self.on_final_status, content)
+            arguments = ("INVITE", self.cseq, self.on_final_status, content)
             self.transfer.sender.send_in_dialog_request(
-                record, leg, self.end.is_caller, *what, None, self.on_response
+                record, leg, self.call_end.is_caller, *arguments, None, self.on_response
             )
 
-        asked = request_for_media_relay(
-            record, leg, self.end.is_caller, "INVITE", self.cseq, self.offer
+        relay_request = request_for_media_relay(
+            record, leg, self.call_end.is_caller, "INVITE", self.cseq, self.offer
         )
-        rewrite_sdp_for_leg(self.transfer.worker, dialog, asked, send)
+        rewrite_sdp_for_leg(self.transfer.worker, dialog, relay_request, send)
 
     def allocate_cseq(self) -> int:
         """Return a new CSeq for this re-INVITE, and store it in the transfer state; 0 if the call
@@ -126,11 +126,11 @@ class Reinvite(TimerOwner):
         taken = [0]
 
         def take(record: DialogRecord) -> bool:
-            leg = record.find_callee(self.end.tag)
-            taken[0] = 0 if leg is None else allocate_cseq(leg, self.end.is_caller)
+            leg = record.find_callee(self.call_end.tag)
+            taken[0] = 0 if leg is None else allocate_cseq(leg, self.call_end.is_caller)
             return taken[0] > 0
 
-        dialog = self.transfer.bridges.load_dialog(self.end.key)
+        dialog = self.transfer.bridges.load_dialog(self.call_end.key)
         if dialog is None or not dialog.is_live or not dialog.edit_record(take):
             return 0
         return (
@@ -139,41 +139,43 @@ class Reinvite(TimerOwner):
 
     def on_response(self, response: Message) -> bool:
         """Handle a final response; return True if this object sends the ACK itself."""
-        is_new = self.reply is None or self.reply.status >= 300
-        self.reply = response
+        is_new = self.final_response is None or self.final_response.status >= 300
+        self.final_response = response
         # it was resent with credentials
         if is_new and response.status < 300 and response.cseq > self.cseq:
             self.cseq = response.cseq
             self.transfer.set_stored_state_fields(**{self.cseq_field: self.cseq})
         waits = not self.offer and self.received_sdp != b""
-        bridges = self.transfer.bridges
-        has_moved = is_new and record_reinvite_2xx(bridges, self.end, response, self.sent_sdp)
+        bridge_manager = self.transfer.bridges
+        has_moved = is_new and record_reinvite_2xx(
+            bridge_manager, self.call_end, response, self.sent_sdp
+        )
         if has_moved and not waits:  # the prepared ACK has the old Contact
-            self.ack_request = bridges.build_ack(self.end, response.cseq, b"")
+            self.ack_request = bridge_manager.build_ack(self.call_end, response.cseq, b"")
         if self.ack_request is not None:
             self.ack_request.send()
         return waits or self.ack_request is not None
 
-    def send_ack(self, answer: bytes) -> None:
+    def send_ack(self, sdp_answer: bytes) -> None:
         """Send the delayed ACK with the SDP answer."""
-        self.ack_request = self.transfer.bridges.send_ack(self.end, self.cseq, answer)
+        self.ack_request = self.transfer.bridges.send_ack(self.call_end, self.cseq, sdp_answer)
 
     def on_final_status(self, status: int) -> None:
         """Handle the final status: retry after glare, else pass the SDP to `on_sdp`."""
-        worker, said = self.transfer.worker, self.received_sdp
-        dialog = self.transfer.bridges.load_dialog(self.end.key)
+        worker, raw_sdp = self.transfer.worker, self.received_sdp
+        dialog = self.transfer.bridges.load_dialog(self.call_end.key)
         if status in GLARE_STATUSES and self.glare_retries < MAX_GLARE_RETRIES:
             self.glare_retries += 1
             worker.layer.timers.start(worker.now, GLARE_BACKOFF_S, self, 0)
-        elif dialog is None or self.reply is None or not 200 <= status < 300:
+        elif dialog is None or self.final_response is None or not 200 <= status < 300:
             self.on_sdp(b"", b"")
         elif self.offer:
-            answer = self.reply
+            answer = self.final_response
             rewrite_sdp_for_leg(
-                worker, dialog, answer, lambda seen: self.on_sdp(said, extract_sdp(seen))
+                worker, dialog, answer, lambda seen: self.on_sdp(raw_sdp, extract_sdp(seen))
             )
         else:
-            self.on_sdp(said, said)
+            self.on_sdp(raw_sdp, raw_sdp)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Retry the re-INVITE with a new CSeq after glare."""
@@ -186,9 +188,9 @@ class Reinvite(TimerOwner):
 class SessionRefreshResponseHandler:
     """Response handler for a re-INVITE or UPDATE sent as a ping or session refresh."""
 
-    def __init__(self, bridges: BridgedCalls, call_end: CallEnd) -> None:
-        self.bridges = bridges
-        self.end = call_end
+    def __init__(self, bridge_manager: BridgedCalls, call_end: CallEnd) -> None:
+        self.bridge_manager = bridge_manager
+        self.call_end = call_end
         self.is_answered = False
         self.ack_request: AckRequest | None = None
 
@@ -198,27 +200,29 @@ class SessionRefreshResponseHandler:
         Return True if this method has sent the ACK itself, which it does if the response changed
         the party's Contact.
         """
-        has_moved = not self.is_answered and record_reinvite_2xx(self.bridges, self.end, response)
+        has_moved = not self.is_answered and record_reinvite_2xx(
+            self.bridge_manager, self.call_end, response
+        )
         self.is_answered |= response.status < 300
         if has_moved and response.cseq_method == "INVITE":
-            self.ack_request = self.bridges.build_ack(self.end, response.cseq, b"")
+            self.ack_request = self.bridge_manager.build_ack(self.call_end, response.cseq, b"")
         if self.ack_request is not None:
             self.ack_request.send()
         return self.ack_request is not None
 
 
 def record_reinvite_2xx(
-    bridges: BridgedCalls, call_end: CallEnd, response: Message, offer: bytes = b""
+    bridge_manager: BridgedCalls, call_end: CallEnd, response: Message, offer: bytes = b""
 ) -> bool:
     """Store what a 2xx to this server's re-INVITE changes in the dialog.
 
     That is the session timer, the party's Contact and the accepted SDP offer. Return True if the
     Contact changed.
     """
-    dialog = bridges.load_dialog(call_end.key) if response.status < 300 else None
+    dialog = bridge_manager.load_dialog(call_end.key) if response.status < 300 else None
     if dialog is None or not dialog.is_live:
         return False
-    on_own_refresh_2xx(bridges.worker, dialog, call_end.is_caller, response)
+    on_own_refresh_2xx(bridge_manager.worker, dialog, call_end.is_caller, response)
     store_sent_sdp(dialog, call_end, offer)
     return dialog.edit_record(
         partial(update_remote_target, call_end=call_end, contact=remote_target(response))

@@ -58,8 +58,8 @@ class OtherSide:
             return False  # transfer() then bills the transferor, or rejects an unknown one
         if method == "REFER" and self._is_transfer_by_phone(dialog):
             return False
-        wanted = METHOD_BITS.get(method, OTHER_METHOD)
-        return receiver.binding is not None and receiver.binding.methods & wanted > 0
+        method_bit = METHOD_BITS.get(method, OTHER_METHOD)
+        return receiver.binding is not None and receiver.binding.methods & method_bit > 0
 
     def _is_transfer_by_phone(self, dialog: Dialog) -> bool:
         """Return True if the request is a phone's REFER in an answered call that the server can

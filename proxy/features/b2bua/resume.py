@@ -56,26 +56,30 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     The call is made as if the party being replaced had sent a REFER.
     """
     worker = core.worker
-    bridges: BridgeManager = worker.features[CallTracker].bridges
-    moved, leaver = (
+    bridge_manager: BridgeManager = worker.features[CallTracker].bridges
+    moved, call_end = (
         transferee_party(dialog, transfer_state),
         transfer_state.transferor_end(dialog.key),
     )
-    other, record = bridges.load_dialog(moved.key), dialog.record()
-    side = find_party_leg(record, leaver)
-    talkers = [(record, leaver)] + ([] if other is None else [(other.record(), moved)])
+    other, record = bridge_manager.load_dialog(moved.key), dialog.record()
+    side = find_party_leg(record, call_end)
+    parties = [(record, call_end)] + ([] if other is None else [(other.record(), moved)])
     transfer_state.listener = 0 if side is None else worker.identity.sockets.get(side.socket, 0)
     recalls = _is_recall(dialog, transfer_state)
     user = decode_billed_user(transfer_state.billed_user) or (
         user_billed_for_recall(worker, record, transfer_state.target)
         if recalls
-        else existing_call_payer(worker, talkers)
+        else billed_user_for_command(worker, parties)
     )
-    accepted = prepare_target_call(bridges, dialog, transfer_state, user)
+    accepted = prepare_target_call(bridge_manager, dialog, transfer_state, user)
     if accepted is None or side is None:
-        bridges.get_or_create_transfer(dialog.key).fail(b"481 Call/Transaction Does Not Exist")
+        bridge_manager.get_or_create_transfer(dialog.key).fail(
+            b"481 Call/Transaction Does Not Exist"
+        )
         return
-    seen = parse_stored_address(record.source if leaver.is_caller or recalls else side.destination)
+    seen = parse_stored_address(
+        record.source if call_end.is_caller or recalls else side.destination
+    )
     source = seen or parse_address(b"127.0.0.1", 0)
     invite = make_billed_request(
         worker, accepted.invite, source, transfer_state.listener, accepted.user
@@ -86,7 +90,7 @@ def _call_transfer_target(core: ProxyCore, dialog: Dialog, transfer_state: Trans
     invite.run(core.policy)
 
 
-def existing_call_payer(worker: WorkerContext, parties: list[CallParty]) -> User | None:
+def billed_user_for_command(worker: WorkerContext, parties: list[CallParty]) -> User | None:
     """Return the user to bill for a transfer that a control command has started.
 
     That is the user billed for the existing call, else a local user in that call. If there is

@@ -37,7 +37,7 @@ MAX_TAG_BYTES: Final = 64  # of the callee's tag in the name of an entry
 ORIGIN_LINE: Final = re.compile(rb"(?m)^o=(\S{1,80} \S{1,40}) (\d{1,20}) ([^\r\n]{1,120})(?=\r?$)")
 
 
-class Origin(NamedTuple):
+class SdpOrigin(NamedTuple):
     """The o= line that a party received last, with a digest of the rest of that SDP."""
 
     is_rewritten: bool
@@ -55,16 +55,16 @@ class Origin(NamedTuple):
         return b"%d%b\n%b" % (self.is_rewritten, self.digest, self.line())
 
 
-def parse_origin(sdp: bytes) -> Origin | None:
+def parse_origin(sdp: bytes) -> SdpOrigin | None:
     """Return the origin of an SDP; None if it has no valid o= line."""
-    found = ORIGIN_LINE.search(sdp)
-    if found is None:
+    match = ORIGIN_LINE.search(sdp)
+    if match is None:
         return None
-    digest = blake2b(sdp[: found.start()] + sdp[found.end() :], digest_size=6).hexdigest()
-    return Origin(False, digest.encode(), found[1], int(found[2]), found[3])
+    digest = blake2b(sdp[: match.start()] + sdp[match.end() :], digest_size=6).hexdigest()
+    return SdpOrigin(False, digest.encode(), match[1], int(match[2]), match[3])
 
 
-def _decode_origin(stored: bytes) -> Origin | None:
+def _decode_origin(stored: bytes) -> SdpOrigin | None:
     head, _, line = stored.partition(b"\n")
     origin = parse_origin(line)
     return origin and origin._replace(is_rewritten=head[:1] == b"1", digest=head[1:])
@@ -88,30 +88,30 @@ def continue_session(tracker: DialogTracker, party: CallEnd, sdp: bytes) -> byte
 
     Return the rewritten SDP. Its origin is stored in the dialog record for the next time.
     """
-    own = parse_origin(sdp)
-    dialog = None if own is None else tracker.get_dialog(party.key)
-    if own is None or dialog is None:
+    origin = parse_origin(sdp)
+    dialog = None if origin is None else tracker.get_dialog(party.key)
+    if origin is None or dialog is None:
         return sdp
-    name, sent = _party_origin_key(party), [own]
+    name, sent = _party_origin_key(party), [origin]
 
     def update(payload: bytes) -> dict[bytes, bytes]:
         known = _stored_origins(payload)
         last = _decode_origin(known.get(name, b"")) or _initial_origin(dialog, party)
-        sent[0] = own
+        sent[0] = origin
         if last is not None and (last.is_rewritten or has_bridge_state(payload)):
-            version = last.version + (last.digest != own.digest)
-            sent[0] = last._replace(is_rewritten=True, digest=own.digest, version=version)
+            version = last.version + (last.digest != origin.digest)
+            sent[0] = last._replace(is_rewritten=True, digest=origin.digest, version=version)
         if known.get(name) == sent[0].encode():
             return {}
         return {ORIGINS_RECORD_FIELD: encode_pairs([*(known | {name: sent[0].encode()}).items()])}
 
     dialog.update_extensions(update)
-    if sent[0].line() == own.line():
+    if sent[0].line() == origin.line():
         return sdp
     return ORIGIN_LINE.sub(lambda _: sent[0].line(), sdp, count=1)
 
 
-def _initial_origin(dialog: Dialog, party: CallEnd) -> Origin | None:
+def _initial_origin(dialog: Dialog, party: CallEnd) -> SdpOrigin | None:
     """Return the SDP o= line that a party received during call setup.
 
     The result is None if that line is unknown or a media relay rewrote it.
@@ -130,11 +130,11 @@ def store_relay_origins(dialog: Dialog) -> None:
     """
     if not is_media_anchored(dialog):
         return
-    record, sides = dialog.record(), load_media_session(dialog).sides
+    record, sdp_by_tag = dialog.record(), load_media_session(dialog).sides
     sent = {}
     for leg in record.callees:
         for is_caller, peer_tag in ((True, leg.tag), (False, record.caller.tag)):
-            origin = parse_origin(sides[peer_tag].sent) if peer_tag in sides else None
+            origin = parse_origin(sdp_by_tag[peer_tag].sent) if peer_tag in sdp_by_tag else None
             if origin is not None and leg.is_confirmed:
                 sent[_party_origin_key(CallEnd(record.key, b"", leg.tag, is_caller))] = (
                     origin.encode()

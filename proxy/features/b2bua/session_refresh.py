@@ -62,14 +62,14 @@ class SessionRefreshReinvite(Reinvite):
             super().send_reinvite()
             return
         self.cseq = self.cseq or self.allocate_cseq()
-        found, to_caller = self.transfer.bridges.find_party(self.end), self.end.is_caller
+        found, to_caller = self.transfer.bridges.find_party(self.call_end), self.call_end.is_caller
         if found is None or not self.cseq:
             self.on_sdp(b"", b"")
             return
-        what = "INVITE", self.cseq, self.on_final_status
+        arguments = "INVITE", self.cseq, self.on_final_status
         content = RequestContent(reinvite_timer_headers(found.record, to_caller), self.offer)
         self.transfer.sender.send_in_dialog_request(
-            found.record, found.leg, to_caller, *what, content, None, self.on_response
+            found.record, found.leg, to_caller, *arguments, content, None, self.on_response
         )
 
     def on_final_status(self, status: int) -> None:
@@ -78,12 +78,12 @@ class SessionRefreshReinvite(Reinvite):
 
         def note(record: DialogRecord, plan: TransferState) -> bool:
             plan.session_refresh_cseq, soon = 0, GLARE_RETRY_S if status in GLARE_STATUSES else 0
-            record_session_refresh(record, self.end.is_caller, transfer.worker.wall, soon)
+            record_session_refresh(record, self.call_end.is_caller, transfer.worker.wall, soon)
             return True
 
         transfer.update_stored_state(note)
         if status in DIALOG_GONE_STATUSES:
-            transfer.bridges.end_call(self.end.key, EndReason.REINVITE_PING_TIMEOUT)
+            transfer.bridges.end_call(self.call_end.key, EndReason.REINVITE_PING_TIMEOUT)
         if self.uses_media_relay and status not in GLARE_STATUSES:
             super().on_final_status(status)
         else:

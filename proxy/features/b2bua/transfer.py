@@ -387,13 +387,13 @@ class Transfer(TimerOwner):
         number = last_sent_cseq(leg, is_caller)
 
         def compare(message: Message) -> None:
-            said = extract_sdp(message)
+            sdp = extract_sdp(message)
             if not transfer_state.needs_transferee_offer and is_sdp_compatible(
-                said, transfer_state.sdp_offered_to_target, transfer_state.target_sdp
+                sdp, transfer_state.sdp_offered_to_target, transfer_state.target_sdp
             ):
                 self.start_bridging(transfer_state.target_ack_cseq, b"")
             else:
-                update_target_sdp(self, said)
+                update_target_sdp(self, sdp)
 
         def pass_on(message: Message) -> None:
             ack = request_for_media_relay(
@@ -461,17 +461,27 @@ class Transfer(TimerOwner):
             _last_cseqs(new, state.target_call_tag, is_caller),
         )
         flags = MEDIA if is_media_anchored(new) or is_media_anchored(other) else 0
-        there = BridgeEndpoint(ours, new.record().unique_did.encode(), flags)
-        here = BridgeEndpoint(moved.opposite, other.record().unique_did.encode(), flags)
+        target_endpoint = BridgeEndpoint(ours, new.record().unique_did.encode(), flags)
+        transferee_endpoint = BridgeEndpoint(
+            moved.opposite, other.record().unique_did.encode(), flags
+        )
         new.edit_record(
-            partial(self._link_record, call_end=ours, partner=here, cseq_pairs=counts[::-1])
+            partial(
+                self._link_record,
+                call_end=ours,
+                partner=transferee_endpoint,
+                cseq_pairs=counts[::-1],
+            )
         )
         if state.is_attended:
             new.edit_record(partial(_store_consultation_final_step, transfer_state=state))
         if moved.key != self.key:
             other.edit_record(
                 partial(
-                    self._link_record, call_end=moved.opposite, partner=there, cseq_pairs=counts
+                    self._link_record,
+                    call_end=moved.opposite,
+                    partner=target_endpoint,
+                    cseq_pairs=counts,
                 )
             )
 
@@ -485,7 +495,7 @@ class Transfer(TimerOwner):
                 record.key, dialog.did, state.callee_tag, bool(state.transferor_is_caller)
             )
             if moved.key == self.key:
-                self._link_record(record, gone, there, counts)
+                self._link_record(record, gone, target_endpoint, counts)
             else:
                 vacate_end(
                     record,
@@ -563,27 +573,27 @@ class Transfer(TimerOwner):
             self.sender.end_call(dialog, bye_end_reason(bool(transfer_state.transferor_is_caller)))
             return
         parked = read_parking_state(dialog.encoded_record)
-        parted = OneShotCallback(self.close)
+        close_once = OneShotCallback(self.close)
         # the newly parked party must become retrievable soon
         if parked is not None and transfer_state.is_caller_replaced(self.key):
-            self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, parted, 0)
+            self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, close_once, 0)
         elif parked is not None and not parked.local_tag:  # the call was parked at a media server
             free_parking_slot(dialog)
         if transfer_state.transferor_left or not self._send_bye_to_transferor(
-            parted.on_final_status
+            close_once.on_final_status
         ):
-            parted.on_final_status(0)
+            close_once.on_final_status(0)
 
     def release_transferor_early(self) -> None:
         """Send BYE to the transferor before the transfer's outcome is known."""
-        _, asked = self.load_dialog_and_state()
+        _, current_state = self.load_dialog_and_state()
 
         def report(status: int) -> None:
             _, transfer_state = self.load_dialog_and_state()
             if (
-                asked is not None
+                current_state is not None
                 and transfer_state is not None
-                and transfer_state.refer == asked.refer
+                and transfer_state.refer == current_state.refer
             ):
                 self.on_transferor_left()  # otherwise another transfer has started meanwhile
 

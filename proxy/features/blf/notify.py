@@ -38,42 +38,42 @@ class NotifySender:
 
     def send_or_queue_notify(self, data: bytes) -> None:
         """Send a NOTIFY, or queue it until the subscription's previous NOTIFY completes."""
-        notice = Notification.decode(data)
-        if notice.watcher.instance in self.in_flight:
-            self.queued[notice.watcher.instance] = notice
+        notification = Notification.decode(data)
+        if notification.watcher.instance in self.in_flight:
+            self.queued[notification.watcher.instance] = notification
         else:
-            self._send_now(notice)
+            self._send_now(notification)
 
-    def _send_now(self, notice: Notification) -> None:
+    def _send_now(self, notification: Notification) -> None:
         """Build and send the NOTIFY that the `notifier` process has asked for, without queuing
         it.
         """
-        watcher, name = notice.watcher, notice.watcher.instance
+        watcher, name = notification.watcher, notification.watcher.instance
         user = watcher.extensions.get(WATCHER_URI_FIELD, b"")
         try:
-            way = notice.routing(
+            dialog_routing = notification.routing(
                 current_received_address(self.worker, user, watcher.contact, watcher.received)
             )
         except BadMessage:
             return
         self.worker.counters.add(NOTIFIES, 1)
-        this = b"%b %d" % (name, notice.cseq)
-        answered = partial(self._on_notify_result, notice)
-        build = partial(notice.build_request, way)
-        request = NotifyRequest(self.worker, "NOTIFY", this, build, answered)
+        branch_seed = b"%b %d" % (name, notification.cseq)
+        answered = partial(self._on_notify_result, notification)
+        build = partial(notification.build_request, dialog_routing)
+        request = NotifyRequest(self.worker, "NOTIFY", branch_seed, build, answered)
         self.in_flight[name] = request
-        request.send_to(way.next_hop, way.socket)
-        if notice.cseq <= LAST_INITIAL_NOTIFY_NUMBER:
+        request.send_to(dialog_routing.next_hop, dialog_routing.socket)
+        if notification.cseq <= LAST_INITIAL_NOTIFY_NUMBER:
             self.worker.layer.timers.start(self.worker.now, INITIAL_NOTIFY_TIMEOUT_S, request, 0)
 
     def _on_notify_result(self, notice: Notification, status: int) -> None:
         """Handle a NOTIFY's result: end the subscription on 408 or 481, else send the next one."""
         name = notice.watcher.instance
         self.in_flight.pop(name, None)
-        following = self.queued.pop(name, None)
+        notification = self.queued.pop(name, None)
         if status not in TERMINATING_STATUSES:
-            if following is not None:
-                self._send_now(following)
+            if notification is not None:
+                self._send_now(notification)
             return
         if status == STATUS_TIMEOUT and notice.expires_s:
             contact = notice.watcher.contact

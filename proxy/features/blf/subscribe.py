@@ -75,9 +75,11 @@ async def handle_blf_subscribe(request: ProxyRequest, allow_anyone: bool) -> boo
         except (TableFull, LockTimeout) as error:
             _reject_subscription(request, aor, error)
             return True
-    here = request.worker.identity.contact_address(request.listener, b"")
-    lines = [b"Expires: %d\r\nContact: <sip:%b@%b>\r\n" % (seconds, request.uri.user, here)]
-    lines += [b"Record-Route: %b\r\n" % each for each in message.values(RECORD_ROUTE)]
+    local_hostport = request.worker.identity.contact_address(request.listener, b"")
+    lines = [
+        b"Expires: %d\r\nContact: <sip:%b@%b>\r\n" % (seconds, request.uri.user, local_hostport)
+    ]
+    lines += [b"Record-Route: %b\r\n" % value for value in message.values(RECORD_ROUTE)]
     request.reply(200, headers=b"".join(lines))
     return True
 
@@ -126,8 +128,10 @@ async def _resolve_watched_aor(request: ProxyRequest, aor: bytes) -> bytes | Non
         return aor
     realm = auth.realm_for_uri(request, uri)
     domain = auth.subscriber_domain_for_uri(request, uri, realm)
-    found = await users.lookup(auth.subscriber_query(unescape_user(uri.user), realm, domain))
-    return aor if found is None or found.state == RESULT_FOUND else None
+    cached_result = await users.lookup(
+        auth.subscriber_query(unescape_user(uri.user), realm, domain)
+    )
+    return aor if cached_result is None or cached_result.state == RESULT_FOUND else None
 
 
 def _is_same_phone(old: Binding, new: Binding) -> bool:
@@ -177,8 +181,8 @@ def _matches_subscription(message: Message, existing: Binding, now: int) -> bool
 
 def requested_expires(message: Message) -> int:
     """Return the request's Expires in seconds, capped at `MAX_EXPIRES_S`; 0 means unsubscribe."""
-    asked = (message.header(EXPIRES) or b"").strip()
-    return min(int(asked[:10]), MAX_EXPIRES_S) if asked.isdigit() else MAX_EXPIRES_S
+    expires_text = (message.header(EXPIRES) or b"").strip()
+    return min(int(expires_text[:10]), MAX_EXPIRES_S) if expires_text.isdigit() else MAX_EXPIRES_S
 
 
 def _build_subscription(request: ProxyRequest, existing: Binding | None, expires: int) -> Binding:

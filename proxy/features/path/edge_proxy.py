@@ -160,11 +160,11 @@ def _restored_contacts(relay: Relay) -> list[bytes]:
     in its Path.
     """
     scheme, _, rest = relay.request_uri.partition(b":")
-    user, at, rest = rest.rpartition(b"@")
+    user, at_sign, rest = rest.rpartition(b"@")
     _, semicolon, params = rest.partition(b";")
     params = TRANSPORT_PARAM.sub(b"", semicolon + params)
     return [
-        scheme + b":" + user + at + endpoint + params
+        scheme + b":" + user + at_sign + endpoint + params
         for endpoint in _endpoints_in(relay.tokens, CONTACT_PARAM)
     ]
 

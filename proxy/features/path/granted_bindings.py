@@ -100,15 +100,15 @@ def _granted_expiry_s(contact: ContactValue, response: Message) -> int:
     try:
         uri = parse_uri(contact.uri)
         listed = [
-            (parse_uri(each.uri), each)
-            for each in parse_contacts(response.headers(CONTACT))
-            if not each.star
+            (parse_uri(item.uri), item)
+            for item in parse_contacts(response.headers(CONTACT))
+            if not item.star
         ]
     except BadMessage:
         return _expires_header(response)
-    matches = [each for other, each in listed if uri_equal(other, uri)]
-    matches = matches or [each for other, each in listed if other.user == uri.user]
-    seconds = max((each.expires for each in matches), default=-1)
+    matches = [item for other, item in listed if uri_equal(other, uri)]
+    matches = matches or [item for other, item in listed if other.user == uri.user]
+    seconds = max((item.expires for item in matches), default=-1)
     return seconds if seconds >= 0 else _expires_header(response)
 
 

@@ -46,34 +46,36 @@ PICKUP_TIMEOUT_S: Final = 5.0  # a phone that supports Replaces has cancelled it
 REPLACES_HEADERS: Final = b"Replaces: %b;to-tag=%b;from-tag=%b;early-only\r\nRequire: replaces\r\n"
 
 
-async def pick_up(request: ProxyRequest, user: bytes, strangers: bool) -> bool:
+async def pick_up(request: ProxyRequest, user: bytes, allow_anyone: bool) -> bool:
     """Connect an INVITE's sender to the call ringing at `user`; False if none is ringing."""
     worker = request.worker
     if worker.dialogs is None:
         return False
-    taker = await authenticate(request) if needs_authentication(request) else None
-    if reject_unauthorized_pickup(request, taker, strangers):
+    pickup_user = await authenticate(request) if needs_authentication(request) else None
+    if reject_unauthorized_pickup(request, pickup_user, allow_anyone):
         return True
     domains = worker.registrar.rules.domains
     calls = UserCalls(worker.dialogs.store.table, worker.registrar.table, domains)
     await _scan_early_dialogs(request, calls, worker.dialogs.store.table)
     aor = domains.aor_key_for_uri(parse_uri(uri_with(request.uri, user, None, None)))
-    found = next(
+    call_role = next(
         iter(calls.find_calls_of_user(aor, calls.registered_phones(aor, worker.wall))), None
     )
-    if found is None or found.leg is None or not found.is_ringing:
+    if call_role is None or call_role.leg is None or not call_role.is_ringing:
         return False
-    call, caller = found.call, found.call.caller
+    call, caller = call_role.call, call_role.call.caller
     phone = (
         _find_registered_contact(worker, call.from_uri, caller.contact)
         if is_party_present(call, True)
         else None
     )
     if phone is None:
-        await _pick_up_external_call(request, call, b"sip:" + taker.aor if taker else b"")
+        await _pick_up_external_call(
+            request, call, b"sip:" + pickup_user.aor if pickup_user else b""
+        )
         return True
-    name = b"%b;to-tag=%b;from-tag=%b;early-only" % (call.call_id, caller.tag, found.leg.tag)
-    hiding_state = hiding_state_of_leg(call, found.leg)
+    name = b"%b;to-tag=%b;from-tag=%b;early-only" % (call.call_id, caller.tag, call_role.leg.tag)
+    hiding_state = hiding_state_of_leg(call, call_role.leg)
     if hiding_state is not None:
         name = external_dialog_ref(worker.signer, hiding_state, False, name)
     request.add_header(b"Replaces", name)
@@ -136,9 +138,9 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
     message, worker = request.message, request.worker
     if not request.ensure_transaction():
         return
-    here = worker.identity.contact_address(request.listener, b"")
-    lines = [b"Contact: <sip:%b@%b>\r\n" % (request.uri.user, here)]
-    lines += [b"Record-Route: %b\r\n" % each for each in message.values(RECORD_ROUTE)]
+    local_hostport = worker.identity.contact_address(request.listener, b"")
+    lines = [b"Contact: <sip:%b@%b>\r\n" % (request.uri.user, local_hostport)]
+    lines += [b"Record-Route: %b\r\n" % value for value in message.values(RECORD_ROUTE)]
     request.reply(180, headers=b"".join(lines))
     tag = worker.signer.local_to_tag(message)
     replacing = REPLACES_HEADERS % (message.call_id, message.from_tag, tag)
@@ -154,9 +156,9 @@ async def _pick_up_external_call(request: ProxyRequest, call: DialogRecord, user
     )  # the phone must have its early dialog before it is replaced
     # The message is routed to the call's worker by Call-ID, like a datagram (R3).
     socket = worker.identity.listeners[request.listener].uri_target
-    told = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
-    told += [contact, reached, replacing]
-    data = PICKUP_MESSAGE.to_bytes(1, "little") + b"\r\n".join(told)
+    fields = [socket, b"Call-ID: " + call.call_id, b"", call.key, user or message.from_uri]
+    fields += [contact, reached, replacing]
+    data = PICKUP_MESSAGE.to_bytes(1, "little") + b"\r\n".join(fields)
     if worker.hand_over is None or not worker.hand_over(INTERNAL_LISTENER, b"", data):
         add_pickup_branch(worker, data[1:])
     await request.pause(PICKUP_TIMEOUT_S)

@@ -50,7 +50,7 @@ PUSH_AFTER_S: Final = 1.0  # response timeout before a reachable phone gets a pu
 PUSH_TIMEOUT_S: Final = 10.0  # timeout for the push service
 STATUS_TIMEOUT: Final = 408  # after a transaction timeout the caller is gone
 STATUS_NOT_WOKEN: Final = 430  # status of a branch whose phone did not wake; ranks below other 4xx
-STATUS_PUSH_TOKEN_GONE: Final = 410
+STATUS_PUSH_TOKEN_INVALID: Final = 410
 MAX_CALLER_CHARS: Final = 256  # limit on caller URI and name; APNs allows 4,096 bytes in all
 
 
@@ -73,8 +73,8 @@ class BranchAwaitingPush(TimerOwner):
         self.push_contact = push_contact
         self.request = request
         self.is_done_waiting = False
-        self.since = now
-        self.until = 0.0
+        self.waiting_since = now
+        self.deadline = 0.0
         self.key = b""
         self.location_version = 0  # stamp of the user's location record at the last poll
         self.caller: dict[str, str] = {}
@@ -82,7 +82,11 @@ class BranchAwaitingPush(TimerOwner):
     def on_timer(self, timer: int, now: float) -> None:
         """Poll for the phone's registration and schedule the next poll."""
         if not self.is_done_waiting:
-            pause = REGISTRATION_POLL_S if now < self.since + FAST_POLL_PERIOD_S else SLOW_POLL_S
+            pause = (
+                REGISTRATION_POLL_S
+                if now < self.waiting_since + FAST_POLL_PERIOD_S
+                else SLOW_POLL_S
+            )
             # first, because the poll may raise
             self.notifier.worker.layer.timers.start(now, pause, self, 0)
             if not self.notifier.poll_registration(self, now):
@@ -113,22 +117,22 @@ class PushNotifier(Feature):
         respond.
         """
         context = cast("Fork", branch.context)
-        request, sleeper = context.relay.message, branch.target.sleeper
-        if sleeper is None or not self.can_wake(request.method):
+        request, push_client = context.relay.message, branch.target.sleeper
+        if push_client is None or not self.can_wake(request.method):
             return False
-        one = BranchAwaitingPush(self, branch, sleeper, request, now)
-        is_awake = not sleeper.is_unreachable and is_reachable(self.worker, branch.target)
-        if not is_awake and not self._store_and_push(one, now):
-            self._close_waiting_branch(one, now)
+        waiting_branch = BranchAwaitingPush(self, branch, push_client, request, now)
+        is_awake = not push_client.is_unreachable and is_reachable(self.worker, branch.target)
+        if not is_awake and not self._store_and_push(waiting_branch, now):
+            self._close_waiting_branch(waiting_branch, now)
             return True
-        self.worker.layer.timers.start(now, REGISTRATION_POLL_S, one, 0)
+        self.worker.layer.timers.start(now, REGISTRATION_POLL_S, waiting_branch, 0)
         return not is_awake
 
     def on_branch_unreachable(self, branch: Branch, status: int, now: float) -> None:
         """Retry a failed branch with a push, because its phone only appeared to be reachable."""
         context = cast("Fork", branch.context)
         target = branch.target
-        sleeper = target.sleeper
+        push_client = target.sleeper
         if (
             context is None
             or context.final_status
@@ -137,12 +141,12 @@ class PushNotifier(Feature):
         ):
             return
         if (
-            sleeper is None
-            or sleeper.is_unreachable
+            push_client is None
+            or push_client.is_unreachable
             or not self.can_wake(context.relay.message.method)
         ):
             return
-        target.sleeper = sleeper._replace(is_unreachable=True)
+        target.sleeper = push_client._replace(is_unreachable=True)
         context.open_branches += 1
         context.start_branch(target, branch.breadth, now)
 
@@ -157,7 +161,7 @@ class PushNotifier(Feature):
         if not self.request_store.store(key, relay, until):
             self.worker.counters.add(ids.PUSHES_REFUSED, 1)
             return False
-        waiting_branch.key, waiting_branch.until = key, now + until - now_s
+        waiting_branch.key, waiting_branch.deadline = key, now + until - now_s
         waiting_branch.caller = push_caller_fields(relay)
         if not known:
             self._send_push(waiting_branch, PUSH_EVENTS[waiting_branch.request.method])
@@ -190,7 +194,7 @@ class PushNotifier(Feature):
             return
         worker = self.worker
         worker.counters.add(ids.PUSHES_REFUSED, 1)
-        if result.status == STATUS_PUSH_TOKEN_GONE and not waiting_branch.is_done_waiting:
+        if result.status == STATUS_PUSH_TOKEN_INVALID and not waiting_branch.is_done_waiting:
             waiting_branch.is_done_waiting = True
             self._remove_stored_request(waiting_branch)
             if waiting_branch.branch.state == LOCATING:
@@ -224,30 +228,30 @@ class PushNotifier(Feature):
         if phone is not None:
             self._call_woken_phone(waiting_branch, phone, now)
             return self._remove_stored_request(waiting_branch)
-        if waiting_branch.key and now >= waiting_branch.until:
+        if waiting_branch.key and now >= waiting_branch.deadline:
             self.worker.counters.add(ids.PHONES_TOO_LATE, 1)
             self._send_cancel_push(waiting_branch)
             if branch.state == LOCATING:
                 self._close_waiting_branch(waiting_branch, now)
             return self._remove_stored_request(waiting_branch)
-        if not waiting_branch.key and now >= waiting_branch.since + PUSH_AFTER_S:
+        if not waiting_branch.key and now >= waiting_branch.waiting_since + PUSH_AFTER_S:
             return self._store_and_push(waiting_branch, now)
         return True
 
     def _reregistered_target(self, waiting_branch: BranchAwaitingPush) -> Target | None:
         """Return the phone's target if it has re-registered and is reachable, else None."""
-        worker, sleeper = self.worker, waiting_branch.push_contact
+        worker, push_client = self.worker, waiting_branch.push_contact
         table = worker.registrar.table
-        stamp = table.read_with_stamp(sleeper.aor)[1]
-        if stamp == waiting_branch.location_version:
+        commit_stamp = table.read_with_stamp(push_client.aor)[1]
+        if commit_stamp == waiting_branch.location_version:
             return None
-        waiting_branch.location_version = stamp
-        for target in lookup(table, sleeper.aor, "", worker.wall):
+        waiting_branch.location_version = commit_stamp
+        for target in lookup(table, push_client.aor, "", worker.wall):
             found = target.sleeper
             if (
                 found
-                and found.token == sleeper.token
-                and found.last_register_id != sleeper.last_register_id
+                and found.token == push_client.token
+                and found.last_register_id != push_client.last_register_id
             ):
                 return self._route_to_phone(waiting_branch, target)
         return None
@@ -257,11 +261,11 @@ class PushNotifier(Feature):
         worker, context = self.worker, cast("Fork", waiting_branch.branch.context)
         if HomeNodeRouter in worker.features:
             called = context.relay.request_uri
-            elsewhere = worker.features[HomeNodeRouter].remote_target_after_push(
+            target = worker.features[HomeNodeRouter].remote_target_after_push(
                 waiting_branch.request, called, phone
             )
-            if elsewhere is not None:
-                return elsewhere
+            if target is not None:
+                return target
         return phone if is_reachable(worker, phone) else None
 
     def _call_woken_phone(
@@ -316,8 +320,8 @@ class PushNotifier(Feature):
 def push_caller_fields(relay: Relay) -> dict[str, str]:
     """Return the caller's URI and display name for a push; empty if they are withheld."""
     message, changes = relay.message, relay.changes
-    given = changes.changed_value(FROM) if changes is not None else b""
-    address = parse_name_addr(given or message.value(message.first_header_index(FROM)))
+    changed_from = changes.changed_value(FROM) if changes is not None else b""
+    address = parse_name_addr(changed_from or message.value(message.first_header_index(FROM)))
     if withholds_identity(message, changes) or is_anonymous_uri(parse_uri(address.uri)):
         return {"caller": "", "name": ""}
     caller, name = (

@@ -27,9 +27,9 @@ REASON_PARAM_PATTERN = re.compile(rb";\s*reason\s*=\s*\"?([a-z-]{1,20})", re.IGN
 
 
 async def follow_redirect(
-    request: ProxyRequest, outcome: Outcome | GatewayResult, at_most: int
+    request: ProxyRequest, outcome: Outcome | GatewayResult, max_redirects: int
 ) -> Outcome | GatewayResult:
-    """Follow a registered phone's 3xx, at most `at_most` times (`request.follow()`)."""
+    """Follow a registered phone's 3xx, at most `max_redirects` times (`request.follow()`)."""
     if not 300 <= outcome.status < 400 or outcome.response is None:
         return outcome
     domains = request.worker.registrar.rules.domains
@@ -38,18 +38,18 @@ async def follow_redirect(
     if been is None:
         been = request.visited_aors = []
     been.append(domains.aor_key_for_uri(called))
-    place = b""
-    if phone is not None and len(been) <= at_most:
-        place = _next_redirect_uri(response, phone, called, domains, been)
-    if phone is None or not place:
+    best_uri = b""
+    if phone is not None and len(been) <= max_redirects:
+        best_uri = _next_redirect_uri(response, phone, called, domains, been)
+    if phone is None or not best_uri:
         return _completed_outcome(480)
     return await _route_redirected(
-        request, place, phone.aor, _redirect_diversion(called, response), at_most
+        request, best_uri, phone.aor, _redirect_diversion(called, response), max_redirects
     )
 
 
 async def _route_redirected(
-    request: ProxyRequest, new_uri: bytes, owner: bytes, diversion_header: bytes, at_most: int
+    request: ProxyRequest, new_uri: bytes, owner: bytes, diversion_header: bytes, max_redirects: int
 ) -> Outcome | GatewayResult:
     """Run the routing policy for the new URI from a 3xx response.
 
@@ -77,7 +77,7 @@ async def _route_redirected(
         elif not outcome.status:
             await outcome
         # further redirects are billed to the new callee
-        last = await follow_redirect(request, outcome, at_most)
+        last = await follow_redirect(request, outcome, max_redirects)
     finally:
         request.forwarder, relay.referred_uri = forwarder, referred_uri
     if last.status >= 300:
@@ -125,7 +125,9 @@ def _next_redirect_uri(
     except BadMessage:
         return b""
     for contact in sorted(
-        contacts, key=lambda each: each.q if each.q >= 0 else DEFAULT_Q, reverse=True
+        contacts,
+        key=lambda contact_value: contact_value.q if contact_value.q >= 0 else DEFAULT_Q,
+        reverse=True,
     ):
         try:
             uri = parse_uri(contact.uri.partition(b"?")[0])
@@ -140,8 +142,8 @@ def _next_redirect_uri(
 
 def _redirect_diversion(called_uri: Uri, response: Message) -> bytes:
     """Build the Diversion header value (RFC 5806) with the forwarding user and the reason."""
-    said = REASON_PARAM_PATTERN.search(b",".join(response.named(b"Diversion")))
-    return diversion_value(called_uri.raw, said[1].lower() if said else b"unconditional")
+    match = REASON_PARAM_PATTERN.search(b",".join(response.named(b"Diversion")))
+    return diversion_value(called_uri.raw, match[1].lower() if match else b"unconditional")
 
 
 def diversion_value(diverter: bytes, reason: bytes) -> bytes:

@@ -138,5 +138,7 @@ def _last_version(request: ServerRequest, result: RegisterResult, table: Committ
     record = table.read_with_stamp(result.aor)[0]
     if record is None or binding_count(record) < 0:
         return 0
-    same = [each.version for each in decode(record) if each.call_id == request.message.call_id]
+    same = [
+        binding.version for binding in decode(record) if binding.call_id == request.message.call_id
+    ]
     return max(same, default=0)

@@ -51,7 +51,7 @@ def attest(request: ProxyRequest, level: str, origid: str | None = None) -> bool
     if not request.relaying.invite or request.in_dialog:
         return False
     call = feature.state_of(request)
-    call.level, call.requested_origid = level, origid or ""
+    call.attestation_level, call.requested_origid = level, origid or ""
     return call.sign(feature.signer)
 
 
@@ -81,17 +81,19 @@ async def verify_caller(request: ProxyRequest) -> Verdict:
     return verdict
 
 
-class CallState(TimerOwner):
+class StirShakenCallState(TimerOwner):
     """The STIR/SHAKEN state of one INVITE: its signature and its verification result.
 
-    The object removes itself from the table `calls` once the INVITE has a final response.
+    The object removes itself from the table `states_by_relay` once the INVITE has a final response.
     """
 
-    def __init__(self, request: ProxyRequest, calls: dict[Relay, CallState]) -> None:
+    def __init__(
+        self, request: ProxyRequest, states_by_relay: dict[Relay, StirShakenCallState]
+    ) -> None:
         self.request = request
-        self.calls = calls
+        self.states_by_relay = states_by_relay
         self.verdict: Verdict | None = None
-        self.level = ""  # empty until the policy calls `attest`
+        self.attestation_level = ""  # empty until the policy calls `attest`
         self.requested_origid = ""
         self.signed_origid = ""  # empty unless this server has added a `shaken` PASSporT
         self.signed_at = 0
@@ -106,7 +108,7 @@ class CallState(TimerOwner):
         fork = request.context
         is_finished = request.answered or request.dropped or (fork and fork.final_status)
         if is_finished or timer >= MAX_CLEANUP_CHECKS:
-            del self.calls[request.relaying]
+            del self.states_by_relay[request.relaying]
         else:
             request.worker.layer.timers.start(now, CLEANUP_INTERVAL_S, self, timer + 1)
 
@@ -121,7 +123,7 @@ class CallState(TimerOwner):
             lines[:] = [line for line in lines if line not in self.added_lines]
         before = list(lines)
         may_divert = verdict is None or verdict.ok
-        signature = signer.sign(request, self.level, self.requested_origid, may_divert)
+        signature = signer.sign(request, self.attestation_level, self.requested_origid, may_divert)
         # Earlier lines stay listed, because a failed redirect restores the earlier changes.
         lines = request.relaying.header_changes().lines
         self.added_lines += [line for line in lines if line not in before]
@@ -132,7 +134,7 @@ class CallState(TimerOwner):
 
     def needs_new_signature(self) -> bool:
         """Return True if the request has changed or aged since it was signed."""
-        if not self.level:
+        if not self.attestation_level:
             return False
         is_recent = self.request.worker.wall - self.signed_at < SIGN_AGAIN_AFTER_S
         if is_recent and self.signed_uri_and_headers == self._current_uri_and_headers():
@@ -149,7 +151,7 @@ class CallState(TimerOwner):
             return
         level, origid = ("", "") if verdict is None else (verdict.attest, verdict.origid)
         if self.signed_origid:
-            level, origid = self.level, self.signed_origid
+            level, origid = self.attestation_level, self.signed_origid
         fields = {
             b"attest": level.encode(),
             b"origid": origid.encode(),
@@ -174,7 +176,7 @@ class StirShaken(Feature):
     def __init__(self) -> None:
         self.signer: AuthenticationService | None = None
         self.verifier: VerificationService | None = None
-        self.calls: dict[Relay, CallState] = {}
+        self.calls: dict[Relay, StirShakenCallState] = {}
 
     def attach_hooks(self, features: Features) -> None:
         """Subscribe to the routing hooks, as the first subscriber of `create_fork`.
@@ -184,11 +186,11 @@ class StirShaken(Feature):
         super().attach_hooks(features)
         features.create_fork = (self, *features.create_fork[:-1])
 
-    def state_of(self, request: ProxyRequest) -> CallState:
+    def state_of(self, request: ProxyRequest) -> StirShakenCallState:
         """Return the state of an INVITE, creating it on first use."""
         call = self.calls.get(request.relaying)
         if call is None:
-            call = self.calls[request.relaying] = CallState(request, self.calls)
+            call = self.calls[request.relaying] = StirShakenCallState(request, self.calls)
             worker = request.worker
             worker.layer.timers.start(worker.now, CLEANUP_INTERVAL_S, call, 0)
         return call

@@ -159,7 +159,7 @@ def _read_claims(
     called = _tn_of_claim(claims, "dest")
     if not isinstance(called, list) or not called:
         called = [called]
-    dest = tuple([_canonical_claim_number(each, "dest") for each in called])
+    dest = tuple([_canonical_claim_number(item, "dest") for item in called])
     if ppt == DIV:
         div = _canonical_claim_number(_tn_of_claim(claims, "div"), "div")
         return Passport(ppt, url, iat, orig, dest, div, "", "", signed_data, signature)

@@ -53,7 +53,7 @@ class AuthenticationService:
         relay = request.relaying
         caller = calling_number(relay)
         passports = _passports_of(relay)
-        original = next((each for each in passports if each.ppt == SHAKEN), None)
+        original = next((passport for passport in passports if passport.ppt == SHAKEN), None)
         if original is not None:
             if original.orig == caller:
                 if may_divert:
@@ -81,9 +81,9 @@ class AuthenticationService:
         Nothing is added if one of the received PASSporTs is too old.
         """
         now = relay.worker.wall
-        if any(abs(now - each.iat) > self._fresh_seconds for each in passports):
+        if any(abs(now - passport.iat) > self._fresh_seconds for passport in passports):
             return
-        diversions = [each for each in passports if each.ppt == DIV]
+        diversions = [passport for passport in passports if passport.ppt == DIV]
         destinations, _ = follow_diversions(original, diversions)
         if not diversions and number_in_uri(relay.request_uri) in destinations:
             return

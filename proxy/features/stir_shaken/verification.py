@@ -33,7 +33,7 @@ class VerificationService:
         One valid `shaken` PASSporT is enough. If there is none, the first failure is reported.
         """
         passports, errors = parse_identity_headers(request.message.headers(IDENTITY))
-        diversions = [each for each in passports if each.ppt == DIV]
+        diversions = [item for item in passports if item.ppt == DIV]
         failures: list[Verdict] = []
         for passport in passports:
             if passport.ppt == SHAKEN:
@@ -41,7 +41,7 @@ class VerificationService:
                     return await self._verify_chain(request, caller, passport, diversions)
                 except VerificationError as error:
                     failures.append(Verdict(error.status, detail=error.detail))
-        failures += [Verdict(each.status, detail=each.detail) for each in errors]
+        failures += [Verdict(item.status, detail=item.detail) for item in errors]
         return failures[0] if failures else UNSIGNED_VERDICT
 
     async def _verify_chain(
@@ -91,9 +91,9 @@ def follow_diversions(
         forward none of these numbers.
     """
     destinations, unlinked = list(original.dest), list(diversions)
-    while linked := [each for each in unlinked if each.div in destinations]:
+    while linked := [item for item in unlinked if item.div in destinations]:
         # If a call was forwarded back to an earlier number, the older PASSporT comes first.
-        earliest = min(linked, key=lambda each: each.iat)
+        earliest = min(linked, key=lambda item: item.iat)
         unlinked.remove(earliest)
         destinations += earliest.dest
     return destinations, unlinked

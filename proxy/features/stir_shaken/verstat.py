@@ -50,8 +50,10 @@ def set_verstat(relay: Relay, number: str, verstat: str) -> None:
                 _replace_header(changes, name, cleaned)
     identities = asserted_identities(relay)
     marked = [
-        with_verstat(each, verstat) if number and number_in_address(each) == number else each
-        for each in identities
+        with_verstat(identity, verstat)
+        if number and number_in_address(identity) == number
+        else identity
+        for identity in identities
     ]
     if marked != identities:
         _replace_header(changes, ASSERTED_IDENTITY, marked)
@@ -67,7 +69,7 @@ def without_verstat(value: bytes) -> bytes:
         return value
     # In a quoted string only the name is overwritten, in case a phone's parser is lenient.
     return _VERSTAT_PARAM_PATTERN.sub(
-        lambda found: _VERSTAT_START_PATTERN.sub(b";-", found[1] or b""), value
+        lambda match: _VERSTAT_START_PATTERN.sub(b";-", match[1] or b""), value
     )
 
 

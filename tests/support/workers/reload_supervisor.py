@@ -12,7 +12,7 @@ from workers.runtime.child import ConfigReloadFollower
 from workers.runtime.revision import ConfigRevision, ConfigRevisionBoard
 from workers.settings.sections import Config
 from workers.supervisor.process import ReloadUpgradeScheduler
-from workers.supervisor.slots import FOREVER, ChildSlot, ProcessExit
+from workers.supervisor.slots import NO_DEADLINE, ChildSlot, ProcessExit
 from workers.supervisor.systemd import SystemdNotifier
 from workers.supervisor.upgrade_state import ProgramHistory
 
@@ -48,7 +48,7 @@ class World:
             target_count=2,
             incoming=None,
             serving=SimpleNamespace(slots=self.slots, endpoints=OLD.listen.udp),
-            next_deadline=lambda now: FOREVER,
+            next_deadline=lambda now: NO_DEADLINE,
             tick=lambda now: None,
             apply_target_worker_count=lambda: None,
         )
@@ -140,4 +140,4 @@ class Process:
 
 def slot(row: int) -> ChildSlot:
     spec = SimpleNamespace(process_title=lambda index: f"process {row}")
-    return ChildSlot(spec, 0, row, image=1, pid=row)  # type: ignore[arg-type]
+    return ChildSlot(spec, 0, row, program_number=1, pid=row)  # type: ignore[arg-type]

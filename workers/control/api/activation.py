@@ -58,7 +58,7 @@ class Activator(CommandGroup):
             # published the latest one, and after the second round all workers use it.
             for _ in range(2):
                 sync_workers(child, InternalMessage.SYNC_LISTS)
-        elif any(each.table == DR_GATEWAYS_TABLE for each in child.config.gateways.values()):
+        elif any(gateway.table == DR_GATEWAYS_TABLE for gateway in child.config.gateways.values()):
             self._commands.call("dr_reload", {})
             sync_workers(child, InternalMessage.SYNC_GATEWAYS)
 

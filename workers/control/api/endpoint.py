@@ -19,7 +19,7 @@ from sqlalchemy.engine import make_url
 
 from workers.control.api.handler import RequestHandler
 from workers.control.api.openapi import JSON, PROBLEM_JSON, build_document
-from workers.control.api.requests import BASE_PATH, Target, find_target
+from workers.control.api.requests import BASE_PATH, ApiTarget, find_target
 from workers.control.commands import CommandRegistry
 from workers.control.forks import ForkRunner
 from workers.control.http_commands import HttpCommandEndpoint, RpcHandler
@@ -73,7 +73,7 @@ class ApiEndpoint(HttpCommandEndpoint):
         if b"origin" in headers:
             raise HttpRejection(HTTPStatus.FORBIDDEN, "Requests from web pages are not accepted.")
         if path == OPENAPI_DOCUMENT_PATH:
-            methods = tuple(each.decode() for each in READ_METHODS)
+            methods = tuple(read_method.decode() for read_method in READ_METHODS)
         else:
             self._authenticate(headers.get(b"authorization", b""))
             methods = _require_api_target(request).methods
@@ -139,7 +139,7 @@ def _is_api_request(request: h11.Request) -> bool:
     return (request_path(request) + b"/").startswith(f"{BASE_PATH}/".encode())
 
 
-def _require_api_target(request: h11.Request) -> Target:
+def _require_api_target(request: h11.Request) -> ApiTarget:
     target = find_target(request_path(request).decode())
     if target is None:
         raise HttpRejection(

@@ -16,7 +16,7 @@ from sqlalchemy import Connection
 
 from workers.control.api.activation import ActivationFailed, Activator
 from workers.control.api.requests import (
-    Target,
+    ApiTarget,
     WriteRequest,
     parse_batch,
     parse_paging,
@@ -58,7 +58,7 @@ class RequestHandler:
     """Executes one authenticated request whose path and method are known to be valid."""
 
     def __init__(
-        self, child: ChildProcessContext, commands: CommandRegistry, lock_fd: int, target: Target
+        self, child: ChildProcessContext, commands: CommandRegistry, lock_fd: int, target: ApiTarget
     ) -> None:
         self._child, self._config = child, child.config
         self._activator = Activator(child, commands)
@@ -115,7 +115,7 @@ class RequestHandler:
             try:
                 with self._translate_database_errors():
                     return database.run_in_transaction(
-                        lambda each: query(self._resource.store(each, self._config, Changes()))
+                        lambda item: query(self._resource.store(item, self._config, Changes()))
                     )
             except DatabaseUnavailable:
                 continue
@@ -153,7 +153,7 @@ class RequestHandler:
     ) -> None:
         """Run one transaction per database, and append the result of each commit to `results`."""
         # A standby gets the changes from its primary.
-        databases = [each for each in self._databases if not each.is_standby()]
+        databases = [item for item in self._databases if not item.is_standby()]
         if not databases:
             raise DatabaseUnavailable
         for number, database in enumerate(self._databases[1:], 1):
@@ -179,7 +179,7 @@ class RequestHandler:
         if write.only_create and store.get(record_id) is not None:
             detail = f"{self._resource.name}/{record_id} already exists."
             raise Problem(HTTPStatus.PRECONDITION_FAILED, detail)
-        deleted = sum(store.delete(*each) for each in write.delete)
+        deleted = sum(store.delete(*item) for item in write.delete)
         created = store.put(write.put)
         # A store may hold a snapshot of its table, so read the result through a new one.
         record = new_store().get(record_id) if write.put and record_id else None

@@ -76,7 +76,7 @@ def build_document(resources: Collection[Resource]) -> Json:
     paths = {}
     for resource in resources:
         collection = f"{BASE_PATH}/{resource.name}"
-        placeholders = "/".join(f"{{{each.name}}}" for each in resource.parameters)
+        placeholders = "/".join(f"{{{parameter.name}}}" for parameter in resource.parameters)
         paths[collection] = _collection_operations(resource)
         paths[f"{collection}/{placeholders}"] = _record_operations(resource)
     return {
@@ -97,7 +97,11 @@ def build_document(resources: Collection[Resource]) -> Json:
 
 def _build_schemas(resources: Collection[Resource]) -> Json:
     _, generated = models_json_schema(
-        [(model, "validation") for each in resources for model in (each.body, each.batch)],
+        [
+            (model, "validation")
+            for resource in resources
+            for model in (resource.body, resource.batch)
+        ],
         ref_template=SCHEMA_REF_PREFIX + "{model}",
         schema_generator=_WithoutFieldTitles,
     )
@@ -119,9 +123,9 @@ def _build_schemas(resources: Collection[Resource]) -> Json:
             errors=field_errors,
         ),
     }
-    for each in resources:
-        items = {"type": "array", "items": _schema_ref(_response_model(each))}
-        schemas[f"{each.body.__name__}Page"] = _object_schema(
+    for resource in resources:
+        items = {"type": "array", "items": _schema_ref(_response_model(resource))}
+        schemas[f"{resource.body.__name__}Page"] = _object_schema(
             items=items, next={"type": ["string", "null"]}
         )
     return schemas
@@ -147,14 +151,14 @@ def _record_operations(resource: Resource) -> Json:
     return {
         "parameters": [
             {
-                "name": each.name,
+                "name": parameter.name,
                 "in": "path",
                 "required": True,
-                "description": each.description,
-                "schema": each.adapter.json_schema(),
-                "example": each.example,
+                "description": parameter.description,
+                "schema": parameter.adapter.json_schema(),
+                "example": parameter.example,
             }
-            for each in resource.parameters
+            for parameter in resource.parameters
         ],
         "get": _build_operation(
             resource, f"get_{name}", {200: _build_response("The record.", model)}, 404
@@ -179,7 +183,7 @@ def _build_operation(
         "summary": operation_id.replace("_", " ").capitalize(),
         "tags": [resource.name],
         "responses": {
-            str(status): each for status, each in sorted((success_responses | failures).items())
+            str(status): item for status, item in sorted((success_responses | failures).items())
         },
     }
 

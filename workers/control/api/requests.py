@@ -24,10 +24,10 @@ DEFAULT_PAGE_SIZE: Final = 100
 MAX_PAGE_SIZE: Final = 1_000
 MAX_CURSOR_CHARS: Final = 256
 
-Model = TypeVar("Model", bound=BaseModel)
+ModelT = TypeVar("ModelT", bound=BaseModel)
 
 
-class Target(NamedTuple):
+class ApiTarget(NamedTuple):
     """The collection or single record that the path of an API request refers to.
 
     `segments` holds the URL-encoded path segments after the resource name, which identify the
@@ -52,16 +52,16 @@ class WriteRequest:
     only_create: bool = False
 
 
-def find_target(path: str) -> Target | None:
+def find_target(path: str) -> ApiTarget | None:
     """Return what a path below `BASE_PATH` refers to, or None."""
     name, *segments = path.removeprefix(f"{BASE_PATH}/").split("/")
     resource = RESOURCES.get(name)
     if resource is None or len(segments) not in (0, len(resource.parameters)):
         return None
-    return Target(resource, segments)
+    return ApiTarget(resource, segments)
 
 
-def parse_record_id(target: Target, config: Config) -> str:
+def parse_record_id(target: ApiTarget, config: Config) -> str:
     """Return the canonical id of the record that a URL names."""
     values = []
     for parameter, segment in zip(target.resource.parameters, target.segments, strict=True):
@@ -117,10 +117,10 @@ def parse_batch(resource: Resource, body: bytes, config: Config) -> WriteRequest
     for index, record in enumerate(batch.put):
         record_id = _canonical_id(resource, record.id, ("put", index, "id"), config)
         write.put.append(Entry(record_id, record, ("put", index)))
-    for index, given in enumerate(batch.delete):
+    for index, raw_id in enumerate(batch.delete):
         path = ("delete", index)
-        write.delete.append((_canonical_id(resource, given, path, config), path))
-    _reject_duplicates([*((each.id, (*each.path, "id")) for each in write.put), *write.delete])
+        write.delete.append((_canonical_id(resource, raw_id, path, config), path))
+    _reject_duplicates([*((item.id, (*item.path, "id")) for item in write.put), *write.delete])
     return write
 
 
@@ -148,7 +148,7 @@ def _load_json(body: bytes) -> Any:
         raise Problem(HTTPStatus.BAD_REQUEST, errors=[((), reason)]) from None
 
 
-def _validate(model: type[Model], fields: Any) -> Model:
+def _validate(model: type[ModelT], fields: Any) -> ModelT:
     try:
         return model.model_validate(fields)
     except ValidationError as error:

@@ -220,8 +220,8 @@ def command_help(subject: str = "") -> dict[str, str]:
     method = _resolve_command(subject, methods)
     if method is None:
         raise CommandError(NOT_FOUND, UNKNOWN_COMMAND_MESSAGE, HELP_HINT)
-    _, *takes = inspect.signature(method).parameters.values()
-    words = [each.name if each.default is each.empty else f"[{each.name}]" for each in takes]
+    _, *parameters = inspect.signature(method).parameters.values()
+    words = [item.name if item.default is item.empty else f"[{item.name}]" for item in parameters]
     return {
         "Help": inspect.getdoc(method) or "",
         "Parameters": " ".join(words) or "none",
@@ -238,7 +238,7 @@ def _resolve_command(
 
     Return None if there is no such command.
     """
-    anew = {_opensips4_name(each): each for each in commands}
+    anew = {_opensips4_name(command): command for command in commands}
     return commands.get(anew.get(name, name.rpartition(":")[2]))
 
 

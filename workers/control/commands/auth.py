@@ -61,11 +61,18 @@ class AccessCommands(CommandGroup):
     @command
     def auth_show(self, user: str, realm: str) -> dict[str, Any]:
         """Show the cache entry of a user, without the password and hashes."""
-        answers = [
+        cached_results = [
             self._auth_cache().get_result(key)
             for key in subscriber_cache_keys(self._child.config, user, realm)
         ]
-        answer = next((each for each in answers if each.state == RESULT_FOUND), answers[0])
+        answer = next(
+            (
+                cached_result
+                for cached_result in cached_results
+                if cached_result.state == RESULT_FOUND
+            ),
+            cached_results[0],
+        )
         if answer.state not in (RESULT_FOUND, RESULT_NOT_FOUND):
             raise CommandError(NOT_FOUND, "User not cached")
         present = answer.body[0] if answer.state == RESULT_FOUND else 0
@@ -152,10 +159,13 @@ class AccessCommands(CommandGroup):
         """Translate the number `input` with the rules of dial plan `dpid`."""
         rules = Dialplan()
         rules.replace_rules(self._read_list_rows(DIALPLAN_LIST))
-        found = rules.translate(input, dpid)
-        if found is None:
+        translation = rules.translate(input, dpid)
+        if translation is None:
             raise CommandError(NOT_FOUND, "No translation")
-        return {"Output": decode_for_json(found.number), "ATTRIBUTES": decode_for_json(found.attrs)}
+        return {
+            "Output": decode_for_json(translation.number),
+            "ATTRIBUTES": decode_for_json(translation.attrs),
+        }
 
     def _dump_addresses(self, wants_hosts: bool) -> dict[str, Any]:
         groups = AddressGroups()
@@ -170,8 +180,8 @@ class AccessCommands(CommandGroup):
 
         `list_id` identifies the list. Return "OK" once the new rows are available to all workers.
         """
-        page, place = self._require_access_tables().locate_row_list(list_id)
-        before = page.generation(place)
+        page, list_index = self._require_access_tables().locate_row_list(list_id)
+        before = page.generation(list_index)
         worker = self._child.tables.shards.owning_worker(0)  # any active worker will do
         if not send_internal_message(
             self._child, worker, InternalMessage.RELOAD_LIST, bytes((list_id,))
@@ -181,7 +191,7 @@ class AccessCommands(CommandGroup):
             )
 
         def published() -> str | None:
-            return "OK" if page.generation(place) != before else None
+            return "OK" if page.generation(list_index) != before else None
 
         answer = self._poll_until(
             published, self._child.config.storage.wait_seconds + LIST_RELOAD_GRACE_S
@@ -194,9 +204,9 @@ class AccessCommands(CommandGroup):
         return answer
 
     def _read_list_rows(self, list_id: int) -> list[list[bytes | None]]:
-        page, place = self._require_access_tables().locate_row_list(list_id)
+        page, list_index = self._require_access_tables().locate_row_list(list_id)
         for _ in range(10):
-            found = page.read_rows(place)
+            found = page.read_rows(list_index)
             if found is not None:
                 return found[1]
         raise CommandError(UNAVAILABLE_ERROR_CODE, "The list is being reloaded: try again")

@@ -90,17 +90,23 @@ class B2bCommands(DialogCommandBase):
             raise CommandError(NOT_FOUND, "Invalid 'flag' parameter")
         music = _validate_target_uri(prov_media_uri) if prov_media_uri else b""
         dialog = self._find_session(dialog_id)
-        sides = self._connected_parties(dialog)
-        if not sides:
+        session_parties = self._connected_parties(dialog)
+        if not session_parties:
             raise CommandError(CONFLICT_ERROR_CODE, "The call is not established yet")
-        if any(side.record.transfer_state for side in sides):
+        if any(side.record.transfer_state for side in session_parties):
             raise CommandError(
                 CONFLICT_ERROR_CODE, "A transfer of this call is already in progress"
             )
-        leaver = sides[0 if flag else 1]
-        if flag is None and ";" in dialog_id and sides[0].call_end.key != sides[1].call_end.key:
-            leaver = next(side for side in sides if side.call_end.key == dialog.key)
-        self._start_transfer(leaver.call_end, target, music)
+        session_party = session_parties[0 if flag else 1]
+        if (
+            flag is None
+            and ";" in dialog_id
+            and session_parties[0].call_end.key != session_parties[1].call_end.key
+        ):
+            session_party = next(
+                side for side in session_parties if side.call_end.key == dialog.key
+            )
+        self._start_transfer(session_party.call_end, target, music)
         return "OK"
 
     @command
@@ -114,8 +120,8 @@ class B2bCommands(DialogCommandBase):
         """
         first, second = parse_entity("entity1", entity1), parse_entity("entity2", entity2)
         variables = {b"scenario": scenario_id.encode()}
-        for each in context or []:
-            name, sign, value = each.partition("=")
+        for item in context or []:
+            name, sign, value = item.partition("=")
             if not sign or not name:
                 raise CommandError(BAD_REQUEST, "Bad format for context value")
             variables[name.encode()] = value.encode()
@@ -136,9 +142,9 @@ class B2bCommands(DialogCommandBase):
             ):
                 continue
             with suppress(CorruptRecord):
-                sides = self._connected_parties(dialog)
-                if sides:
-                    sessions[sides[0].call_end.key] = _format_session(sides)
+                session_parties = self._connected_parties(dialog)
+                if session_parties:
+                    sessions[session_parties[0].call_end.key] = _format_session(session_parties)
         return {"Tuples": list(sessions.values())}
 
     @command
@@ -156,9 +162,13 @@ class B2bCommands(DialogCommandBase):
             found = self._find_dialog(name)
         else:
             opened = (self._tracker().get_dialog(dialog_key(call_id, tag)) for tag in tags)
-            ways = zip(opened, reversed(tags), strict=True)
+            pairs = zip(opened, reversed(tags), strict=True)
             found = next(
-                (one for one, tag in ways if one and find_leg_offset(one.encoded_record, tag) >= 0),
+                (
+                    dialog
+                    for dialog, tag in pairs
+                    if dialog and find_leg_offset(dialog.encoded_record, tag) >= 0
+                ),
                 None,
             )
         if found is None or not found.is_live:
@@ -171,21 +181,24 @@ class B2bCommands(DialogCommandBase):
         They are the dialog's caller and callee or, in a bridged call, one party from each of the
         two dialogs. Return [] if the call is not established.
         """
-        record, joint = dialog.record(), read_bridge(dialog.encoded_record)
-        if joint is None:
+        record, bridge = dialog.record(), read_bridge(dialog.encoded_record)
+        if bridge is None:
             tag = next((leg.tag for leg in record.callees if leg.is_confirmed), None)
             if tag is None:
                 return []
             caller = CallEnd(dialog.key, dialog.did, tag, True)
             return [SessionParty(caller, record), SessionParty(caller.opposite, record)]
-        partner = joint.partner
+        partner = bridge.partner
         other = None if partner is None else self._tracker().get_dialog(partner.key)
         if partner is None or other is None or not other.is_live:
             return []
-        here = CallEnd(dialog.key, dialog.did, joint.callee_tag, not joint.is_caller_vacant)
-        sides = [SessionParty(here, record), SessionParty(partner.opposite, other.record())]
+        call_end = CallEnd(dialog.key, dialog.did, bridge.callee_tag, not bridge.is_caller_vacant)
+        session_parties = [
+            SessionParty(call_end, record),
+            SessionParty(partner.opposite, other.record()),
+        ]
         return sorted(
-            sides, key=lambda side: (side.record.created_ms, side.record.dialog_id_number)
+            session_parties, key=lambda side: (side.record.created_ms, side.record.dialog_id_number)
         )
 
     def _start_transfer(self, replaced_party: CallEnd, target: bytes, media_uri: bytes) -> None:
@@ -225,8 +238,10 @@ class B2bCommands(DialogCommandBase):
         This only creates the dialog record and notifies a worker, which sends the INVITE.
         """
         chances = secrets.token_hex(8).encode(), secrets.token_hex(8).encode()
-        asks = self._child.config.dialog.renegotiate
-        dialog = create_originated_call(self._tracker(), first, second, variables, chances, asks)
+        renegotiate = self._child.config.dialog.renegotiate
+        dialog = create_originated_call(
+            self._tracker(), first, second, variables, chances, renegotiate
+        )
         if dialog is None:
             raise CommandError(
                 SERVICE_UNAVAILABLE,
@@ -254,16 +269,16 @@ def create_originated_call(
     if dialog is None:
         return None
     end = CallEnd(dialog.key, dialog.did, b"", True)
-    follows = make_server_initiated_transfer(
+    transfer_state = make_server_initiated_transfer(
         end, second.uri, tokens[1], TRIGGER_COMMAND_NAME, second.build_from_header(first.uri)
     )
-    follows.transferor_left = 1
+    transfer_state.transferor_left = 1
     plan = TransferState(
         STEP_STARTING,
         invite,
         suppress_notify=1,
         command=TRIGGER_COMMAND_NAME,
-        next_transfer=follows.encode(),
+        next_transfer=transfer_state.encode(),
     )
     plan.needs_transferee_offer = int(renegotiate)
 
@@ -273,7 +288,7 @@ def create_originated_call(
         record.next_check_at = tracker.store.wall
         return True
 
-    if all(dialog.set_variable(*each) for each in variables.items()) and dialog.edit_record(want):
+    if all(dialog.set_variable(*item) for item in variables.items()) and dialog.edit_record(want):
         return dialog
     dialog.end(DialogEvent.GONE, EndReason.FAILED, 0)
     return None
@@ -337,8 +352,8 @@ def _format_session(parties: list[SessionParty]) -> dict[str, Any]:
         "lifetime": first.timeout_at,
         "db_flag": 0,
         "scenario": decode_for_json(first.variables.get(b"scenario", b"")),
-        "SERVERS": [each for each in formatted if each["type"] == LEG_TYPE_SERVER],
-        "CLIENTS": [each for each in formatted if each["type"] == LEG_TYPE_CLIENT],
+        "SERVERS": [item for item in formatted if item["type"] == LEG_TYPE_SERVER],
+        "CLIENTS": [item for item in formatted if item["type"] == LEG_TYPE_CLIENT],
         "BRIDGE_ENTITIES": formatted,
     }
 

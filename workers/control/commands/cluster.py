@@ -40,9 +40,9 @@ class ClusterCommands(CommandGroup):
     def cluster_status(self, cluster_id: int = 0) -> dict[str, Any]:
         """Show whether this node is synchronised, why, and each peer's replication lag."""
         known = self._read_status()
-        shown = [each["status"] for each in known["clusters"]]
+        shown = [item["status"] for item in known["clusters"]]
         if cluster_id:
-            shown = [each for each in shown if each["cluster_id"] == cluster_id]
+            shown = [item for item in shown if item["cluster_id"] == cluster_id]
             if not shown:
                 raise CommandError(NOT_FOUND, "Cluster not found")
         return {"Epoch": known["epoch"], "Clusters": shown}
@@ -119,7 +119,7 @@ class ClusterCommands(CommandGroup):
     # -- Communication with the clusterer process --------------------------------------------------
 
     def _status_field_per_cluster(self, field_name: str) -> list[Any]:
-        return [each[field_name] for each in self._read_status()["clusters"]]
+        return [item[field_name] for item in self._read_status()["clusters"]]
 
     def _read_status(self) -> dict[str, Any]:
         page = self._child.tables.cluster_status

@@ -31,8 +31,8 @@ HELP_HINT: Final = "`help` lists the commands, `help NAME` explains one."
 TRUE_WORDS: Final = {"1", "2", "yes", "y", "on", "true", "brief", "full"}
 FALSE_WORDS: Final = {"0", "no", "n", "off", "false", ""}
 
-Function = TypeVar("Function", bound=Callable[..., Any])
-Found = TypeVar("Found")
+FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
+ResultT = TypeVar("ResultT")
 
 
 class CommandError(Exception):
@@ -47,13 +47,13 @@ class CommandError(Exception):
         self.advice = advice
 
 
-def command(function: Function) -> Function:
+def command(function: FunctionT) -> FunctionT:
     """Mark a method as a management command."""
     function.is_command = True  # type: ignore[attr-defined]
     return function
 
 
-def runs_inline(function: Function) -> Function:
+def runs_inline(function: FunctionT) -> FunctionT:
     """Mark a management command as fast enough to run in the control process itself.
 
     The command must be fast at any table size. All other commands run in a forked process.
@@ -82,7 +82,7 @@ class CommandGroup:
             yield from records
             self._child.heartbeat()
 
-    def _poll_until(self, check: Callable[[], Found | None], seconds: float) -> Found | None:
+    def _poll_until(self, check: Callable[[], ResultT | None], seconds: float) -> ResultT | None:
         """Poll `check` until it returns a value, updating the heartbeat meanwhile.
 
         Return None on timeout, or at once if the server is shutting down.
@@ -102,13 +102,13 @@ def invoke_command(method: Callable[..., Any], params: list[Any] | dict[str, Any
     signature = inspect.signature(method, eval_str=True)
     try:
         if isinstance(params, list):
-            plain, named = _split_named_params(params, [*signature.parameters])
-            bound = signature.bind(*_merge_surplus_params(plain, signature), **named)
+            plain, keyword_params = _split_named_params(params, [*signature.parameters])
+            bound = signature.bind(*_merge_surplus_params(plain, signature), **keyword_params)
         else:
             bound = signature.bind(**params)
     except TypeError as error:
-        takes = ", ".join(signature.parameters) or "nothing"
-        advice = f"{method.__name__} takes {takes}. {HELP_HINT}"
+        accepted = ", ".join(signature.parameters) or "nothing"
+        advice = f"{method.__name__} takes {accepted}. {HELP_HINT}"
         raise CommandError(INVALID_PARAMS, f"Invalid params: {error}", advice) from None
     for key, value in bound.arguments.items():
         bound.arguments[key] = convert_parameter(key, value, signature.parameters[key].annotation)
@@ -126,18 +126,22 @@ def _split_named_params(params: list[Any], names: list[str]) -> tuple[list[Any],
     For example, ["alice", "count=5"] becomes ["alice"] and {"count": "5"}.
     """
     for at in range(min(len(params), len(names))):
-        said = [str(word).partition("=")[::2] for word in params[at:]]
-        if all(name in names[at:] and value for name, value in said):
-            lists = {name: [value for key, value in said if key == name] for name, _ in said}
-            return params[:at], {n: each if each[1:] else each[0] for n, each in lists.items()}
+        pairs = [str(word).partition("=")[::2] for word in params[at:]]
+        if all(name in names[at:] and value for name, value in pairs):
+            lists = {name: [value for key, value in pairs if key == name] for name, _ in pairs}
+            return params[:at], {n: item if item[1:] else item[0] for n, item in lists.items()}
     return params, {}
 
 
 def _merge_surplus_params(params: list[Any], signature: inspect.Signature) -> list[Any]:
     """Merge surplus positional values into the last parameter if that parameter is a list."""
-    takes = [parameter.annotation for parameter in signature.parameters.values()]
-    last = len(takes) - 1
-    if last < 0 or len(params) <= len(takes) or takes[last] not in {list[str], list[str] | None}:
+    annotations = [parameter.annotation for parameter in signature.parameters.values()]
+    last = len(annotations) - 1
+    if (
+        last < 0
+        or len(params) <= len(annotations)
+        or annotations[last] not in {list[str], list[str] | None}
+    ):
         return params
     words = [str(word) for word in params[last:]]
     return [*params[:last], ",".join(words)]
@@ -149,11 +153,11 @@ def convert_parameter(key: str, value: Any, annotation: Any) -> Any:
         if value is None:
             return None
         annotation = get_args(annotation)[0]
-    read, what = _PARAMETER_PARSERS[annotation]
+    read, description = _PARAMETER_PARSERS[annotation]
     try:
         return read(value)
     except ValueError:
-        raise CommandError(INVALID_PARAMS, f"Invalid params: {key} must be {what}") from None
+        raise CommandError(INVALID_PARAMS, f"Invalid params: {key} must be {description}") from None
     except OverflowError:
         raise CommandError(INVALID_PARAMS, f"Invalid params: {key} is out of range") from None
 
@@ -191,8 +195,8 @@ def _parse_list(value: Any) -> list[str]:
     if isinstance(value, str):
         return value.replace(",", " ").split()
     if isinstance(value, dict):  # PHP encodes an associative array as an object
-        return [f"{name}={each}" for name, each in value.items()]
-    return [str(each) for each in value] if isinstance(value, list) else [str(value)]
+        return [f"{name}={item}" for name, item in value.items()]
+    return [str(item) for item in value] if isinstance(value, list) else [str(value)]
 
 
 def _parse_text_or_int(value: Any) -> str | int:

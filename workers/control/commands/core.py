@@ -43,8 +43,8 @@ class CoreCommands(CommandGroup):
     @command
     def uptime(self) -> dict[str, str]:
         """Show the start time and uptime. Fails until the database has been loaded."""
-        if why := database_not_loaded_reason(get_health_sources(self._child.tables)):
-            raise CommandError(SERVICE_UNAVAILABLE, f"Not serving yet: {why}")
+        if reason := database_not_loaded_reason(get_health_sources(self._child.tables)):
+            raise CommandError(SERVICE_UNAVAILABLE, f"Not serving yet: {reason}")
         now, since = int(time.time()), self._process_table.read_row(0).started_at
         return {
             "Now": time.ctime(now),
@@ -81,11 +81,11 @@ class CoreCommands(CommandGroup):
         """
         if worker_index < 0:
             return {}
-        places = self._child.tables.places
-        phase = places.phase(worker_index)
-        found = {"Generation": places.generation(worker_index), "State": phase.name.lower()}
+        worker_table = self._child.tables.places
+        phase = worker_table.phase(worker_index)
+        found = {"Generation": worker_table.generation(worker_index), "State": phase.name.lower()}
         return (
-            {**found, "Calls": places.active_calls(worker_index)}
+            {**found, "Calls": worker_table.active_calls(worker_index)}
             if phase is WorkerPhase.DRAINING
             else found
         )
@@ -153,8 +153,8 @@ class ConnectionCommands(CommandGroup):
     @command
     def streams_list(self, transport: str = "") -> list[dict[str, Any]]:
         """List the open TCP, TLS and WebSocket connections, optionally of one transport."""
-        wanted = transport.lower().encode()
-        if wanted not in {b"", *TRANSPORT_NAMES}:
+        transport_name = transport.lower().encode()
+        if transport_name not in {b"", *TRANSPORT_NAMES}:
             names = b", ".join(TRANSPORT_NAMES).decode()
             raise CommandError(INVALID_PARAMS, f"Invalid params: transport must be one of {names}")
         streams = self._child.stream_tables
@@ -171,7 +171,7 @@ class ConnectionCommands(CommandGroup):
             }
             for table in streams.flow_tables.tables
             for flow in table.list_open_flows()
-            if wanted in (b"", TRANSPORT_NAMES[flow.transport])
+            if transport_name in (b"", TRANSPORT_NAMES[flow.transport])
         ]
 
     @runs_inline

@@ -83,15 +83,15 @@ def _format_watchers(aor: bytes, payload: bytes, now: int) -> list[dict[str, Any
         return [
             {
                 "pres_uri": f"sip:{decode_for_json(aor)}",
-                "watcher": decode_for_json(each.extensions.get(WATCHER_URI_FIELD, b"")),
-                "event": decode_for_json(each.extensions.get(EVENT_FIELD, b"")),
-                "expires": each.expires - now,
-                "contact": decode_for_json(each.contact),
-                "callid": decode_for_json(each.call_id),
-                "node": each.origin,
+                "watcher": decode_for_json(binding.extensions.get(WATCHER_URI_FIELD, b"")),
+                "event": decode_for_json(binding.extensions.get(EVENT_FIELD, b"")),
+                "expires": binding.expires - now,
+                "contact": decode_for_json(binding.contact),
+                "callid": decode_for_json(binding.call_id),
+                "node": binding.origin,
             }
-            for each in bindings_of(payload)
-            if each.is_live(now)
+            for binding in bindings_of(payload)
+            if binding.is_live(now)
         ]
     return []
 
@@ -181,8 +181,8 @@ class DialogCommands(DialogCommandBase):
         replicated = config.is_content_replicated("dialogs") or config.is_content_replicated(
             "profiles"
         )
-        told = {"shared": "no", "replicated": "yes" if replicated else "no"}
-        return {"Profile": {**shape, **told}}
+        common_fields = {"shared": "no", "replicated": "yes" if replicated else "no"}
+        return {"Profile": {**shape, **common_fields}}
 
     @command
     def profile_get_values(self, profile: str) -> list[dict[str, Any]]:
@@ -221,7 +221,7 @@ class DialogCommands(DialogCommandBase):
         shown = {*config.dialog.profiles, *config.dialog.profiles_no_value}
         if config.gateways:
             shown.add(decode_for_json(GATEWAY))
-        found = [(decode_for_json(name), takes) for name, takes in names.items()]
+        found = [(decode_for_json(name), has_value) for name, has_value in names.items()]
         return {"Profiles": [{"name": name, "has value": t} for name, t in found if name in shown]}
 
     @command
@@ -238,7 +238,7 @@ class DialogCommands(DialogCommandBase):
         if not dlg_val_name or not DID:
             raise CommandError(INVALID_PARAMS, "Invalid params: dlg_val_name and DID are required")
         # look up all first, so that an unknown id changes nothing
-        for dialog in [self._require_dialog(each) for each in DID]:
+        for dialog in [self._require_dialog(item) for item in DID]:
             if not dialog.set_variable(dlg_val_name.encode(), dlg_val_value.encode()):
                 raise CommandError(INVALID_PARAMS, "The variable does not fit into the dialog")
         return "OK"
@@ -251,16 +251,16 @@ class DialogCommands(DialogCommandBase):
         profile's other values.
         """
         dialog = self._require_dialog(dlg_id)
-        name, wanted = profile.encode(), value.encode()
+        name, value_bytes = profile.encode(), value.encode()
         # validate the profile before leaving any
         self._run_profile_operation(
-            lambda: self._tracker().store.profiles.make_table_key(name, wanted)
+            lambda: self._tracker().store.profiles.make_table_key(name, value_bytes)
         )
         if clear_values:
             for other, held in dialog.profiles():
-                if other == name and held != wanted:
+                if other == name and held != value_bytes:
                     dialog.leave_profile(other, held)
-        if not self._run_profile_operation(lambda: dialog.join_profile(name, wanted, 0)):
+        if not self._run_profile_operation(lambda: dialog.join_profile(name, value_bytes, 0)):
             raise CommandError(INVALID_PARAMS, "The dialog could not be added to the profile")
         return "OK"
 
@@ -292,15 +292,15 @@ class DialogCommands(DialogCommandBase):
         include_ended: bool = False,
     ) -> dict[str, Any]:
         if callid:
-            found = [
+            dialog_records = [
                 record
                 for record in (dialog.record() for dialog in self._iter_dialogs(include_ended))
                 if decode_for_json(record.call_id) == callid
                 and from_tag in {"", decode_for_json(record.caller.tag)}
             ]
-            if not found:
+            if not dialog_records:
                 raise CommandError(NOT_FOUND, NO_DIALOG_MESSAGE)
-            return {"Dialog": formatter(min(found, key=lambda record: record.state))}
+            return {"Dialog": formatter(min(dialog_records, key=lambda record: record.state))}
         if index < 0 or counter < 0:
             raise CommandError(
                 INVALID_PARAMS, "Invalid params: index and counter must not be negative"
@@ -326,8 +326,8 @@ class DialogCommands(DialogCommandBase):
                 lambda: profiles.local_dialog_ids(name, value.encode())
             )
         else:
-            values = [each for each, _ in profiles.sizes_by_value(name, int(time.time()))]
-            members = [did for each in values for did in profiles.local_dialog_ids(name, each)]
+            values = [item for item, _ in profiles.sizes_by_value(name, int(time.time()))]
+            members = [did for item in values for did in profiles.local_dialog_ids(name, item)]
         dids = set(members)
         return [
             dialog

@@ -73,15 +73,15 @@ class DialogCommandBase(CommandGroup):
 
         The dialogs of a transfer may share a Call-ID. The oldest one is then returned.
         """
-        alike: list[tuple[int, int, Dialog]] = []
+        entries: list[tuple[int, int, Dialog]] = []
         for dialog in self._iter_dialogs():
             with suppress(CorruptRecord):
                 record = dialog.record()
                 if dialog_id in (record.did, str(record.db_id)):
                     return dialog
                 if dialog_id == decode_for_json(record.call_id):
-                    alike.append((record.created_ms, record.dialog_id_number, dialog))
-        return min(alike)[2] if alike else None
+                    entries.append((record.created_ms, record.dialog_id_number, dialog))
+        return min(entries)[2] if entries else None
 
     def _require_dialog(self, dialog_id: str) -> Dialog:
         dialog = self._find_dialog(dialog_id)
@@ -113,14 +113,14 @@ class DialogCommandBase(CommandGroup):
         """
         store = self._tracker().store
         for _ in range(MAX_WRITE_ATTEMPTS):
-            payload, stamp = store.read_record(dialog.key)
+            payload, commit_stamp = store.read_record(dialog.key)
             if payload is None:
                 return
             record = decode(dialog.key, payload)
             if not mark_for_termination(record, store.wall):
                 return
             record.version = store.clock.next_version(store.wall_ms, record.version)
-            if store.commit_record(dialog.key, stamp, encode(record)):
+            if store.commit_record(dialog.key, commit_stamp, encode(record)):
                 return
 
 

@@ -121,9 +121,9 @@ class GatewayCommands(GatewayTableCommands):
     @command
     def gateway_list(self) -> dict[str, Any]:
         """List all gateways with their state, concurrent calls and call statistics."""
-        elsewhere = self._states_at_other_sites()
+        state_by_site = self._states_at_other_sites()
         shown = [
-            self._format_gateway(entry, elsewhere.get(entry.name, {}))
+            self._format_gateway(entry, state_by_site.get(entry.name, {}))
             for entry in unique_gateway_entries(self._gateway_sets())
         ]
         return {"Gateways": shown}
@@ -137,7 +137,7 @@ class GatewayCommands(GatewayTableCommands):
             {
                 "id": group.database_set_id if group.database_table else title,
                 "Destinations": [
-                    self._format_destination(each, group, full) for each in group.members
+                    self._format_destination(member, group, full) for member in group.members
                 ],
             }
             for title, group in self._gateway_sets().items()
@@ -150,8 +150,8 @@ class GatewayCommands(GatewayTableCommands):
         enabled = ENABLED_BY_STATE.get(state.strip().lower())
         if enabled is None:
             raise CommandError(SERVER_ERROR, "Bad state value", STATE_VALUES_HINT)
-        for each in self._find_sets(group):
-            for entry in each.members:
+        for item in self._find_sets(group):
+            for entry in item.members:
                 if address in {entry.uri, entry.name}:
                     self._set_enabled(entry, enabled)
                     return "OK"
@@ -197,7 +197,9 @@ class GatewayCommands(GatewayTableCommands):
     def lb_resize(self, destination_id: str, res_name: str, new_capacity: int) -> str:
         """Change a gateway's capacity on this node until the next lb_reload."""
         entry = self._find_lb_destination(destination_id)
-        capacities = {each["name"]: each["max"] for each in self._format_resources(entry)}
+        capacities = {
+            resource["name"]: resource["max"] for resource in self._format_resources(entry)
+        }
         if res_name not in capacities:
             raise CommandError(NOT_FOUND, "Destination has no such resource")
         if new_capacity > MAX_CAPACITY:
@@ -285,16 +287,16 @@ class GatewayCommands(GatewayTableCommands):
         """Show the state of all carriers or of one, or enable (1) or disable (0) a carrier."""
         carriers = self._router().carriers
         used = {
-            each.name[1:]: self._is_enabled(each) for each in self._gateway_definitions.carriers
+            item.name[1:]: self._is_enabled(item) for item in self._gateway_definitions.carriers
         }
         if not carrier_id:
             shown = [
                 {
                     "ID": name,
-                    **({"ATTRS": each.attrs} if each.attrs else {}),
+                    **({"ATTRS": item.attrs} if item.attrs else {}),
                     "Enabled": _yes_or_no(used[name]),
                 }
-                for name, each in carriers.items()
+                for name, item in carriers.items()
             ]
             return {"Carriers": shown}
         carrier = carriers.get(carrier_id)
@@ -319,7 +321,9 @@ class GatewayCommands(GatewayTableCommands):
                     self._find_registrant(aor, contact, registrar)
                 )
             }
-        return {"Records": [self._format_registrant(each) for each in self._registrants()]}
+        return {
+            "Records": [self._format_registrant(registrant) for registrant in self._registrants()]
+        }
 
     @command
     def reg_reload(self, aor: str = "", contact: str = "", registrar: str = "") -> str:
@@ -352,7 +356,7 @@ class GatewayCommands(GatewayTableCommands):
         return "OK"
 
     def _registrants(self) -> Iterator[GatewayEntry]:
-        return (each for each in unique_gateway_entries(self._gateway_sets()) if each.register)
+        return (entry for entry in unique_gateway_entries(self._gateway_sets()) if entry.register)
 
     def _find_registrant(
         self, aor: str, contact: str, registrar: str, not_found_message: str = "No such registrant"
@@ -413,8 +417,8 @@ class GatewayCommands(GatewayTableCommands):
         groups, last = self._gateway_sets(), name.rpartition(":")[2]
         if name in groups:
             return [groups[name]]
-        alike = [each for title, each in groups.items() if title.rpartition(":")[2] == last]
-        return sorted(alike, key=lambda each: each.database_table != DISPATCHER_TABLE)
+        matching = [item for title, item in groups.items() if title.rpartition(":")[2] == last]
+        return sorted(matching, key=lambda item: item.database_table != DISPATCHER_TABLE)
 
     def _router(self) -> DynamicRouter:
         self._gateway_sets()
@@ -450,15 +454,15 @@ class GatewayCommands(GatewayTableCommands):
 
         A call that was routed without naming a resource counts against every resource.
         """
-        apart = {name: self._profile_size(name) for name in entry.resource_limits}
-        unnamed = self._active_calls(entry) - sum(apart.values())
+        loads = {name: self._profile_size(name) for name in entry.resource_limits}
+        unnamed = self._active_calls(entry) - sum(loads.values())
         found = []
-        for resource, most in entry.call_limits_by_resource.items():
+        for resource, limit in entry.call_limits_by_resource.items():
             name = gateway_profile_value(entry.name, resource).encode()
-            row = self._state_table.find_row(name if name in apart else entry.name.encode())
+            row = self._state_table.find_row(name if name in loads else entry.name.encode())
             resized = self._state_table.read_u32(row, CALL_LIMIT_OVERRIDE) if row >= 0 else 0
-            most = resized - 1 if resized else most
-            found.append({"name": resource, "max": most, "load": unnamed + apart.get(name, 0)})
+            limit = resized - 1 if resized else limit
+            found.append({"name": resource, "max": limit, "load": unnamed + loads.get(name, 0)})
         return found
 
     def _format_destination(
@@ -543,16 +547,16 @@ class GatewayCommands(GatewayTableCommands):
 
     def _states_at_other_sites(self) -> dict[str, dict[str, str]]:
         """Return the up/down state that other sites report, by gateway name and site."""
-        here = self._child.config.node.site.encode()
+        local_site = self._child.config.node.site.encode()
         found: defaultdict[str, dict[str, str]] = defaultdict(dict)
         for fact in self._replicated_states.records_of_kind(HEALTH_RECORD):
-            site, name = (decode_for_json(each) for each in (fact.subject[0], fact.subject[-1]))
-            if fact.subject[0] != here:
+            site, name = (decode_for_json(item) for item in (fact.subject[0], fact.subject[-1]))
+            if fact.subject[0] != local_site:
                 found[name][site] = "down" if fact.payload[:1] == b"\1" else "up"
         return found
 
     def _reload_gateways(self, preserve_states: bool = True) -> str:
-        if not any(each.table for each in self._child.config.gateways.values()):
+        if not any(gateway.table for gateway in self._child.config.gateways.values()):
             raise CommandError(
                 SERVER_ERROR, "No [gateways] set uses a table: reload the configuration instead"
             )

@@ -63,16 +63,16 @@ class HistoryCommands(CommandGroup):
     @command
     def history(self, about: str, count: int = 50, full: bool = False) -> dict[str, Any]:
         """Show the recent events of an AoR, number, IP address, Call-ID, gateway or node."""
-        kept, found = self._open_history(), []
+        history, found = self._open_history(), []
         names = self.resolve_search_term(about)
-        who = names[0] if len(names) == 1 else about.strip().encode()
-        for event in kept.search(who, max(1, min(count, MAX_EVENTS))):
+        search_key = names[0] if len(names) == 1 else about.strip().encode()
+        for event in history.search(search_key, max(1, min(count, MAX_EVENTS))):
             row = {
                 "time": _format_timestamp_ms(event.last_ms),
-                "event": describe_history_event(kept, event, who),
+                "event": describe_history_event(history, event, search_key),
             }
             found.append(row | _event_fields(event) if full else row)
-        since = kept.oldest_event_ms()
+        since = history.oldest_event_ms()
         answer: dict[str, Any] = {
             "events": found,
             "begins": _format_timestamp_ms(since) if since else None,
@@ -87,14 +87,16 @@ class HistoryCommands(CommandGroup):
         (reachable by push) or "there" (online). `about` filters by part of the AoR.
         """
         part, rows = about.strip().lower().encode(), []
-        here = set()
+        listed_aors = set()
         for key, payload in self._scan_records(self._child.tables.location):
             if bindings := live_bindings(payload):
-                here.add(key)
+                listed_aors.add(key)
                 if part in key.lower():
                     rows.append(self._format_phone(key, bindings))
         rows += [
-            row for row in self._unregistered_phones(here) if part in row["phone"].lower().encode()
+            row
+            for row in self._unregistered_phones(listed_aors)
+            if part in row["phone"].lower().encode()
         ]
         rows.sort(key=lambda row: (STATES.index(row["state"]), row["phone"]))
         counts = {state: sum(row["state"] == state for row in rows) for state in STATES}
@@ -106,8 +108,8 @@ class HistoryCommands(CommandGroup):
         If the AoR has several contacts, the row shows the one in the best state: online, then
         reachable by push, then unreachable.
         """
-        states = [(self._binding_state(each), each) for each in bindings]
-        state, best = max(states, key=lambda each: STATES.index(each[0]))
+        states = [(self._binding_state(item), item) for item in bindings]
+        state, best = max(states, key=lambda item: STATES.index(item[0]))
         since = int(best.extensions.get(REGISTERED_SINCE, b"0")) or best.modified
         source = best.received or best.contact.partition(b":")[2].rpartition(b"@")[2]
         return {
@@ -133,17 +135,17 @@ class HistoryCommands(CommandGroup):
         `registered_aors` holds the AoRs that are currently registered. A row describes the AoR's
         most recent loss of registration or wrong password.
         """
-        kept, last = self.open_history_or_empty(), dict[bytes, HistoryEvent]()
+        history, last = self.open_history_or_empty(), dict[bytes, HistoryEvent]()
         for thread in (EventCategory.LOST_REGISTRATIONS, EventCategory.FAILURES):
-            for event in islice(kept.newest_events_in_category(thread), MAX_SCANNED_EVENTS):
+            for event in islice(history.newest_events_in_category(thread), MAX_SCANNED_EVENTS):
                 if event.kind in UNREGISTERED_KINDS or _is_wrong_password(event):
                     before = last.get(event.who)
                     if before is None or before.last_ms < event.last_ms:
                         last[event.who] = event
-        for who, event in last.items():
-            if who not in registered_aors:
+        for aor, event in last.items():
+            if aor not in registered_aors:
                 yield {
-                    "phone": decode_for_json(who),
+                    "phone": decode_for_json(aor),
                     "state": STATE_OFFLINE
                     if event.kind in UNREGISTERED_KINDS
                     else STATE_WRONG_PASSWORD,
@@ -156,17 +158,17 @@ class HistoryCommands(CommandGroup):
 
     def resolve_search_term(self, search_term: str) -> list[bytes]:
         """Return the AoRs and numbers that match a search term: none, one or several."""
-        kept, said = self.open_history_or_empty(), search_term.strip()
-        digits = normalize_phone_number(said)
-        if not digits or kept.search(said.encode(), 1):
-            return [said.encode()] if said else []
+        history, text = self.open_history_or_empty(), search_term.strip()
+        digits = normalize_phone_number(text)
+        if not digits or history.search(text.encode(), 1):
+            return [text.encode()] if text else []
         names = [
             key for key, payload in self._registrations_matching(digits) if live_bindings(payload)
         ]
         names += [
-            each
-            for each in kept.numbers_ending_with(digits[-MIN_SUFFIX_DIGITS:].encode())
-            if matches_phone_number(each, digits)
+            item
+            for item in history.numbers_ending_with(digits[-MIN_SUFFIX_DIGITS:].encode())
+            if matches_phone_number(item, digits)
         ]
         return list({normalize_search_name(name): name for name in names}.values())
 
@@ -249,5 +251,5 @@ def _event_fields(event: HistoryEvent) -> dict[str, Any]:
     fields = event._asdict()
     fields["kind"] = EventKind(event.kind).name.lower() if event.kind in list(EventKind) else ""
     return {
-        n: decode_for_json(each) if isinstance(each, bytes) else each for n, each in fields.items()
+        n: decode_for_json(item) if isinstance(item, bytes) else item for n, item in fields.items()
     }

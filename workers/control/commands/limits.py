@@ -39,19 +39,19 @@ class LimitCommands(CommandGroup):
         `filter_out` (patterns such as trunk*).
         """
         pipes = pipe_view.list_pipes(self._pipes, monotonic_ms())
-        drop_rate = max((each.drop_rate for each in pipes), default=0) / 100
+        drop_rate = max((item.drop_rate for item in pipes), default=0) / 100
         if pipe:
             dump = pipe_view.dump_pipe(self._pipes, _encode_pipe_name(pipe), monotonic_ms())
             if dump is None:
                 raise CommandError(NOT_FOUND, "Pipe Not Found")
             return {"Pipe": _format_pipe(dump.pipe), "drop_rate": drop_rate}
         chosen = [
-            each
-            for each in pipes
-            if (not filter or fnmatch.fnmatchcase(decode_for_json(each.name), filter))
-            and (not filter_out or not fnmatch.fnmatchcase(decode_for_json(each.name), filter_out))
+            item
+            for item in pipes
+            if (not filter or fnmatch.fnmatchcase(decode_for_json(item.name), filter))
+            and (not filter_out or not fnmatch.fnmatchcase(decode_for_json(item.name), filter_out))
         ]
-        return {"Pipes": [_format_pipe(each) for each in chosen], "drop_rate": drop_rate}
+        return {"Pipes": [_format_pipe(item) for item in chosen], "drop_rate": drop_rate}
 
     @command
     def rl_dump_pipe(self, pipe: str) -> dict[str, Any]:

@@ -60,7 +60,7 @@ class LocationCommands(CommandGroup):
             if number >= index:
                 entry: dict[str, Any] = {"AOR": decode_for_json(key)}
                 if not brief:
-                    entry["Contacts"] = [_format_contact(key, each, now) for each in bindings]
+                    entry["Contacts"] = [_format_contact(key, binding, now) for binding in bindings]
                 phones.append(entry)
         domain = {"name": LOCATION_TABLE_NAME, "hash_size": self._table.capacity, "AORs": phones}
         paged = {"count": self._table.count_aors_and_bindings()[0]} if index or counter else {}
@@ -78,7 +78,7 @@ class LocationCommands(CommandGroup):
         now = int(time.time())
         return {
             "AOR": decode_for_json(key),
-            "Contacts": [_format_contact(key, each, now) for each in bindings],
+            "Contacts": [_format_contact(key, binding, now) for binding in bindings],
         }
 
     @runs_inline
@@ -166,7 +166,7 @@ def live_bindings(payload: bytes) -> list[Binding] | None:
     Return None if all bindings are removed, and an empty list if the record is corrupt.
     """
     try:
-        return [each for each in decode(payload) if not each.flags & REMOVED] or None
+        return [binding for binding in decode(payload) if not binding.flags & REMOVED] or None
     except CorruptRecord:
         return []
 

@@ -38,7 +38,7 @@ class MediaCommands(GatewayTableCommands):
         return [
             {
                 "Set": number,
-                "Nodes": [self._format_relay(number, *each) for each in enumerate(members)],
+                "Nodes": [self._format_relay(number, *item) for item in enumerate(members)],
             }
             for number, members in self._relay_sets().items()
         ]
@@ -48,17 +48,19 @@ class MediaCommands(GatewayTableCommands):
         """Enable (1), enable after a successful probe (2) or disable (0) an rtpengine instance for
         new calls, in all sets or in `setid`.
         """
-        wanted = enable == ENABLE_AFTER_PROBE or convert_parameter("enable", enable, bool)
+        is_enabled = enable == ENABLE_AFTER_PROBE or convert_parameter("enable", enable, bool)
         sets, now_ms = self._relay_sets(), wall_ms()
-        some = sets if setid is None else {setid: sets.get(setid, [])}
+        selected_sets = sets if setid is None else {setid: sets.get(setid, [])}
         address = url.removeprefix("udp:")
-        entry = next((each for each in iter_media_relays(some) if each.uri == address), None)
+        entry = next(
+            (relay for relay in iter_media_relays(selected_sets) if relay.uri == address), None
+        )
         if entry is None:
             raise CommandError(NOT_FOUND, "RTPEngine not found")
         if setid is None:
-            set_relay_enabled_in_all_sets(sets, entry, wanted, self._replicated_states, now_ms)
+            set_relay_enabled_in_all_sets(sets, entry, is_enabled, self._replicated_states, now_ms)
         else:
-            set_relay_enabled(setid, entry, wanted, self._replicated_states, now_ms)
+            set_relay_enabled(setid, entry, is_enabled, self._replicated_states, now_ms)
         row = self._state_row(entry)
         if enable == ENABLE_AFTER_PROBE:
             health.set_gateway_health(self._state_table, row, True, b"to be probed", now_ms)

@@ -21,7 +21,7 @@ class ParkingCommands(DialogCommandBase):
             parked = read_parking_state(dialog.encoded_record)
             if parked is not None and parked.slot:
                 found.append(_format_parked_call(dialog.record(), parked))
-        return sorted(found, key=lambda each: str(each["place"]))
+        return sorted(found, key=lambda item: str(item["place"]))
 
 
 def _format_parked_call(call: DialogRecord, parked: ParkingState) -> dict[str, Any]:

@@ -41,8 +41,12 @@ class ScriptTableCommands(CommandGroup):
             tables = self._child.tables.scripts
             return {
                 "Tables": [
-                    {"name": name, "records": tables[name].gauge_total, "capacity": each.capacity}
-                    for name, each in self._child.config.tables.items()
+                    {
+                        "name": name,
+                        "records": tables[name].gauge_total,
+                        "capacity": table_settings.capacity,
+                    }
+                    for name, table_settings in self._child.config.tables.items()
                 ]
             }
         found: list[dict[str, Any]] = []
@@ -76,13 +80,13 @@ class ScriptTableCommands(CommandGroup):
         """Store a string or a JSON integer under a key in a shared table, for `seconds` or for the
         table's default lifetime.
         """
-        found = self._open_table(table)
+        script_table = self._open_table(table)
         try:
-            kept = validate_value(value if isinstance(value, int) else _to_bytes(value))
+            stored_value = validate_value(value if isinstance(value, int) else _to_bytes(value))
         except ValueError as error:
             raise CommandError(INVALID_PARAMS, f"Invalid params: value: {error}") from None
         try:
-            found.set(_to_bytes(key), kept, seconds)
+            script_table.set(_to_bytes(key), stored_value, seconds)
         except ValueError as error:
             raise CommandError(INVALID_PARAMS, f"Invalid params: seconds: {error}") from None
         return "OK"

@@ -93,7 +93,10 @@ class StatusReportCommands(CommandGroup):
         """List the status identifiers of all groups or of one."""
         if group:
             return {"Group": group, "Identifiers": [part.name for part in self._identifiers(group)]}
-        return [self.sr_list_identifiers(each) for each in self._status_readers_by_group]
+        return [
+            self.sr_list_identifiers(status_reader)
+            for status_reader in self._status_readers_by_group
+        ]
 
     def _format_group(
         self, group: str, formatter: Callable[[StatusReportEntry], dict[str, Any]]
@@ -105,8 +108,8 @@ class StatusReportCommands(CommandGroup):
         if group:
             return [formatter(part) for part in self._identifiers(group)]
         return [
-            {"Name": each, "Identifiers": self._format_group(each, formatter)}
-            for each in self._status_readers_by_group
+            {"Name": status_reader, "Identifiers": self._format_group(status_reader, formatter)}
+            for status_reader in self._status_readers_by_group
         ]
 
     def _identifiers(self, group: str) -> list[StatusReportEntry]:
@@ -129,25 +132,25 @@ class StatusReportCommands(CommandGroup):
         yield StatusReportEntry("main", STATUS_BY_HEALTH[health.status], health.reason, starts)
 
     def _gateway_statuses(self) -> Iterator[StatusReportEntry]:
-        for each in GatewayCommands(self._child).gateway_list()["Gateways"]:
-            state = "up" if each["up"] else f"down: {each['reason']}"
-            is_ready = each["enabled"] and each["up"]
-            details = state if each["enabled"] else "disabled by an operator"
-            changes = ((each["since"], state),) if each["since"] else ()
+        for item in GatewayCommands(self._child).gateway_list()["Gateways"]:
+            state = "up" if item["up"] else f"down: {item['reason']}"
+            is_ready = item["enabled"] and item["up"]
+            details = state if item["enabled"] else "disabled by an operator"
+            changes = ((item["since"], state),) if item["since"] else ()
             yield StatusReportEntry(
-                each["name"], READY if is_ready else NOT_READY, details, changes
+                item["name"], READY if is_ready else NOT_READY, details, changes
             )
 
     def _database_statuses(self) -> Iterator[StatusReportEntry]:
-        for number, each in enumerate(DatabaseCommands(self._child).db_status()["databases"]):
-            is_up = each["state"] == "up"
-            details = each["url"] if is_up else f"{each['url']}: {each['error']}"
+        for number, item in enumerate(DatabaseCommands(self._child).db_status()["databases"]):
+            is_up = item["state"] == "up"
+            details = item["url"] if is_up else f"{item['url']}: {item['error']}"
             yield StatusReportEntry(str(number), READY if is_up else NOT_READY, details)
 
     def _cluster_statuses(self) -> Iterator[StatusReportEntry]:
-        for each in ClusterCommands(self._child).cluster_status()["Clusters"]:
-            status = READY if each["synced"] else NOT_READY
-            yield StatusReportEntry(str(each["cluster_id"]), status, each["why"])
+        for item in ClusterCommands(self._child).cluster_status()["Clusters"]:
+            status = READY if item["synced"] else NOT_READY
+            yield StatusReportEntry(str(item["cluster_id"]), status, item["why"])
 
 
 def _find_identifier(entries: list[StatusReportEntry], name: str) -> StatusReportEntry:

@@ -44,7 +44,7 @@ class TraceCommands(CommandGroup):
             **_parse_filters(filter or []),
         }
         traces = self._traces()
-        if id in {CONFIGURED_TRACE_NAME, *(each.name for each in traces)}:
+        if id in {CONFIGURED_TRACE_NAME, *(trace.name for trace in traces)}:
             raise CommandError(REJECTED_ERROR_CODE, "Bad parameter value", "This id is in use.")
         if len(traces) >= bounds.MAX_TRACES:
             raise CommandError(
@@ -60,8 +60,8 @@ class TraceCommands(CommandGroup):
     @command
     def trace_stop(self, id: str) -> str:
         """Stop a trace that was started with trace_start."""
-        found = self._find_trace(id)
-        if found is None or not found.ends_at:
+        trace = self._find_trace(id)
+        if trace is None or not trace.ends_at:
             raise CommandError(
                 BAD_VALUE_ERROR_CODE, "Bad parameter value", "`trace` lists the traces."
             )
@@ -91,7 +91,7 @@ class TraceCommands(CommandGroup):
         return "OK"
 
     def _list_traces(self, name: str) -> dict[str, Any]:
-        found = {each.name: _format_trace(each) for each in self._traces()}
+        found = {trace.name: _format_trace(trace) for trace in self._traces()}
         is_on = CONFIGURED_TRACE_NAME in found
         configured = self._child.config.trace.hep
         if configured is not None and not is_on:
@@ -111,7 +111,7 @@ class TraceCommands(CommandGroup):
         return decode_traces(self._child.tables.traces.read())
 
     def _find_trace(self, name: str) -> Trace | None:
-        return next((each for each in self._traces() if each.name == name), None)
+        return next((trace for trace in self._traces() if trace.name == name), None)
 
     def _send_to_tracer(self, tracer_command: dict[str, Any], is_done: Callable[[], bool]) -> None:
         """Send a command to the tracer process and wait until it has taken effect.
@@ -151,13 +151,13 @@ def _parse_collector_uri(uri: str) -> str:
         return STATUS_PAGE_COLLECTOR
     scheme, _, rest = uri.partition(":")
     address, *params = rest.split(";")
-    given = dict(each.strip().lower().partition("=")[::2] for each in params)
+    options = dict(param.strip().lower().partition("=")[::2] for param in params)
     try:
-        if scheme.lower() != "hep" or given.get("version", "3") != "3":
+        if scheme.lower() != "hep" or options.get("version", "3") != "3":
             raise ValueError(
                 "must have the form hep:192.0.2.70:9060;transport=tcp and use HEP version 3"
             )
-        return normalize_hep_collector(f"{given.get('transport', 'udp')}:{address}")
+        return normalize_hep_collector(f"{options.get('transport', 'udp')}:{address}")
     except ValueError as error:
         raise CommandError(INVALID_PARAMS, f"Invalid params: uri {error}") from None
 
@@ -193,6 +193,6 @@ def _parse_party_filter(name: str, value: str) -> str:
     """Parse a caller or callee filter: a number, a user, user@domain or a URI."""
     scheme, colon, rest = value.partition(":")
     user = rest if colon and scheme.lower() in {"sip", "sips", "tel"} else value
-    wanted = user.partition(";")[0]
-    _check_length(name, wanted.partition("@")[0].removeprefix("+"))
-    return _check_length(name, wanted)
+    user_part = user.partition(";")[0]
+    _check_length(name, user_part.partition("@")[0].removeprefix("+"))
+    return _check_length(name, user_part)

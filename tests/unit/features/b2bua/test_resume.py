@@ -95,7 +95,7 @@ def test_new_call_has_source_and_listener_of_leaving_party(tmp_path, is_caller):
     assert dialog.edit_record(lambda record: store_transfer_state(record, plan) is None)
     joints.sender.run_due_actions(dialog.key)
     assert seen[-1] == ((b"192.0.2.1", 1) if is_caller else (b"192.0.2.2", 2))
-    payer = resume.existing_call_payer(
+    payer = resume.billed_user_for_command(
         flow.world.worker, [(dialog.record(), plan.transferor_end(dialog.key))]
     )
     assert (payer.name, payer.domain) == (b"a@b", b"example.com")
@@ -140,7 +140,7 @@ def test_local_user_is_billed_when_authentication_is_off(is_caller, other):
     names = (b"sip:b%6fb@192.0.2.100", other)[:: 1 if is_caller else -1]
     record = DialogRecord(b"c\0a", from_uri=names[0], to_uri=names[1], callees=[Leg(b"b")])
     ours = CallEnd(record.key, b"", b"b", is_caller)
-    found = resume.existing_call_payer(
+    found = resume.billed_user_for_command(
         PolicyKit().world.worker, [(record, ours.opposite), (record, ours)]
     )
     assert found.aor == b"bob@example.com"
@@ -344,7 +344,9 @@ def test_replacement_worker_repeats_call_with_same_parameters(tmp_path):
 def test_account_billed_for_either_bridged_leg_is_used():
     first, second = DialogRecord(b"c\0a"), DialogRecord(b"c\0b", forwarded_by=b"bob@example.com")
     talkers = [(each, CallEnd(each.key, b"", b"x", True)) for each in (first, second)]
-    assert resume.existing_call_payer(PolicyKit().world.worker, talkers).aor == b"bob@example.com"
+    assert (
+        resume.billed_user_for_command(PolicyKit().world.worker, talkers).aor == b"bob@example.com"
+    )
 
 
 def test_first_2xx_to_ping_updates_remote_target():

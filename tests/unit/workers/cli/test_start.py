@@ -83,8 +83,10 @@ def test_trial_rejects_what_start_would_and_leaves_no_files(before, tmp_path, ca
     assert "workers.none" in said(ANSWERS, lambda kinds: [*kinds, ChildSpec("a", "workers.none")])
 
 
-@pytest.mark.parametrize("reload_asked", [False, True])
-def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, reload_asked, capfd):
+@pytest.mark.parametrize("is_reload_pending", [False, True])
+def test_upgrade_takes_exclusive_ownership_and_listens_to_children(
+    before, is_reload_pending, capfd
+):
     def supervise(children: Any, resources: Any, system: RealSystemCalls) -> Any:
         assert (HANDOVER_ENV_VAR in os.environ, os.get_inheritable(resources.lock_fd)) == (
             False,
@@ -94,7 +96,7 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, reloa
         found: deque[int] = deque()
         os.write(resources.log_output.pipe.ends[1], b"a line of a child\n")
         system.wait(0, found)
-        assert list(found) == [signal.SIGHUP] * reload_asked
+        assert list(found) == [signal.SIGHUP] * is_reload_pending
         os.write(resources.readiness_pipe[1], bytes(4))
         signal.alarm(60)
         system.wait(None, found)  # a child's readiness report wakes it
@@ -103,7 +105,7 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, reloa
     def take_over() -> None:
         start.Supervisor, priority.raise_priority = supervise, lambda: steps.append("ahead")
         gc.unfreeze(), gc.disable()
-        assert start.serve(before.config, hand(before, reload_asked=reload_asked)) == 7
+        assert start.serve(before.config, hand(before, is_reload_pending=is_reload_pending)) == 7
 
     steps: list[str] = []
     assert run(take_over) == 0
@@ -115,8 +117,11 @@ def test_upgrade_takes_exclusive_ownership_and_listens_to_children(before, reloa
 def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
     def become(program: str, arguments: list[str], variables: dict[str, str]) -> None:
         back = upgrade_state.read_upgrade_state(variables)
-        assert (program, variables["NOTIFY_SOCKET"]) == (back.own.command.executable, manager)
-        assert back.failed.startswith(f"version {VERSION}: this version has no")
+        assert (program, variables["NOTIFY_SOCKET"]) == (
+            back.restored_program.command.executable,
+            manager,
+        )
+        assert back.rollback_reason.startswith(f"version {VERSION}: this version has no")
         sys.exit()
 
     def take_over() -> None:
@@ -126,7 +131,7 @@ def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
         with pytest.raises(
             SipherdError, match="no previous version to roll back to: this version has no"
         ):
-            start.serve(before.config, hand(before, before=None)[1:])
+            start.serve(before.config, hand(before, rollback_target=None)[1:])
 
     manager = str(tmp_path / "notify")
     assert run(take_over) == 0
@@ -135,7 +140,13 @@ def test_failed_upgrade_hands_back_service_manager_socket(before, tmp_path):
 def test_rollback_uses_previous_config_regardless_of_file(before):
     def go_on() -> None:
         edition = base64.b64encode(ConfigRevision(before.config, b"").to_bytes()).decode()
-        hand(before, before=None, own=before.state.before.model_copy(update={"edition": edition}))
+        hand(
+            before,
+            rollback_target=None,
+            restored_program=before.state.rollback_target.model_copy(
+                update={"config_revision": edition}
+            ),
+        )
         start.start_server = lambda config: config
         assert start.run(before.config.path) == before.config
 

@@ -355,7 +355,7 @@ def test_exception_in_command_returns_json_rpc_error(child, lines):
     assert answer["id"] == "x"
     assert re.search("command failed method=ps error=.*ZeroDivisionError", lines[-1])
     endpoint.commands._commands["ps"] = runs_inline(
-        lambda: load_config(child.config.directory / "none")
+        lambda: load_config(child.config.path.parent / "none")
     )
     answer = orjson.loads(answered(endpoint, asking("ps", 7)))
     assert (answer["id"], answer["error"]["code"]) == (7, 500)

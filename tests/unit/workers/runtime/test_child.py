@@ -42,8 +42,8 @@ from workers.system.clocks import monotonic_ms
 
 
 def slot(*, ever_up: bool = True, up: bool = True, hung: bool = False) -> ChildSlot:
-    made = ChildSlot(ChildSpec("udp worker", lambda child: 0), 0, 3, ever_up=ever_up)
-    made.up_at, made.aborted_at = 1.0 if up else None, 2.0 if hung else None
+    made = ChildSlot(ChildSpec("udp worker", lambda child: 0), 0, 3, was_ever_ready=ever_up)
+    made.ready_at, made.aborted_at = 1.0 if up else None, 2.0 if hung else None
     return made
 
 

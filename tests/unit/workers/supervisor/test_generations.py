@@ -63,7 +63,7 @@ def test_dead_old_worker_does_not_starve_systemd_watchdog(system):
     system.property.service_manager.watchdog_s = 2.0
     system.property.service_manager.notify_watchdog = lambda: fed.append(system.machine.clock)
     system.calls = {1: 1}
-    kill = lambda: system.kill_somebody(lambda: system.generations.leaving[0])  # noqa: E731
+    kill = lambda: system.kill_somebody(lambda: system.generations.draining[0])  # noqa: E731
     script = [system.send(signal.SIGTTIN), *system.passes(2), kill, *system.passes(4), fed.clear]
     assert system.run(*script, *system.passes(8), system.send(signal.SIGQUIT)) == 0
     assert len(fed) >= 4
@@ -133,7 +133,7 @@ def test_signal_storm_leaves_limited_number_of_generations(system):
 
     def look() -> None:
         nonlocal most
-        most = max(most, len(system.generations.leaving))
+        most = max(most, len(system.generations.draining))
 
     pause = [*system.passes(1), look]
     storm = [system.send(signal.SIGTTIN), *pause, system.send(signal.SIGTTOU), *pause] * 20
@@ -147,7 +147,7 @@ def test_new_generation_starts_only_with_space_for_maximum_workers(system):
     generations = system.generations
     # Of 192 worker positions, two are taken and 64 are required.
     for others, is_idle in (([126], True), ([127], False), ([1] * 7, True), ([1] * 8, False)):
-        generations.leaving = [SimpleNamespace(slots=range(count)) for count in others]
+        generations.draining = [SimpleNamespace(slots=range(count)) for count in others]
         assert generations.can_start_generation == is_idle
     generations.adjust_target_worker_count(1), generations.apply_target_worker_count()
     assert (generations.incoming, generations.target_count) == (None, 3), "it has to wait"
@@ -199,7 +199,11 @@ def test_generation_numbers_after_upgrade_skip_abandoned_ones(system):
         generations.abandon_new_generation("they fail")
     family = ChildProcesses(system.supervisor.slots, generations.all_generations)
     after = WorkerGenerations(system.property, system.machine, family, id)
-    assert (after.target_count, after.serving.number, after.leaving) == (2, 1, generations.leaving)
+    assert (after.target_count, after.serving.number, after.draining) == (
+        2,
+        1,
+        generations.draining,
+    )
     system.property.no_room = True
     after.adjust_target_worker_count(1), after.apply_target_worker_count()
     assert system.property.said[-1].startswith("new workers aborted {'generation': 4,")
@@ -273,7 +277,7 @@ def happen(system: System, event: str) -> None:
         )
         system.send(signal.SIGHUP)()
     elif event == "kill old":
-        system.kill_somebody(lambda: generations.leaving[0] if generations.leaving else None)
+        system.kill_somebody(lambda: generations.draining[0] if generations.draining else None)
         system.kill_somebody(lambda: generations.serving)
     elif event == "kill new":
         system.kill_somebody(lambda: generations.incoming or generations.serving)
@@ -291,8 +295,8 @@ def test_every_pair_of_events_at_every_moment(first):
 
         def look(system: System = system) -> None:
             coming = system.generations.incoming
-            steps_seen.add(coming.step if coming else None)
-            steps_seen.update(each.step for each in system.generations.leaving)
+            steps_seen.add(coming.state if coming else None)
+            steps_seen.update(each.state for each in system.generations.draining)
 
         def hang_up(system: System = system) -> None:
             system.calls.clear()
@@ -317,7 +321,7 @@ def test_every_pair_of_events_at_every_moment(first):
             WorkerGenerationState.PREPARING,
             WorkerGenerationState.TAKING_OVER,
             WorkerGenerationState.DRAINING,
-            WorkerGenerationState.LEAVING,
+            WorkerGenerationState.EXITING,
         } <= steps_seen
 
 
@@ -376,7 +380,7 @@ def test_new_generation_takes_over_despite_any_single_failure():
             left = system.scarce.left
             system.scarce.left = 0
             pids = {slot.pid for slot in slots}
-            found.append((left, generations.incoming, generations.leaving, len(slots)))
+            found.append((left, generations.incoming, generations.draining, len(slots)))
             found.append((len(generations.serving.running_slots), pids == {*system.machine.living}))
 
         script = [begin, *system.steps(20), *system.passes(20), look, system.send(signal.SIGTERM)]

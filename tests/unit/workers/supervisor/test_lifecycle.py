@@ -205,7 +205,7 @@ class Life(System):
             self.property.rows.beats[slot.row] += 1
         if (
             slot.process_title in self.broken
-            and slot.image == self.property.program_history.program_count
+            and slot.program_number == self.property.program_history.program_count
         ):
             self.machine.end(slot.pid, ExitCode.CRASHED)
             return False
@@ -316,7 +316,7 @@ class Life(System):
         command = ProgramCommand(
             executable="the one before", arguments=(), path="", version=version
         )
-        before = SimpleNamespace(command=command, area=os.dup(0))
+        before = SimpleNamespace(command=command, revision_board_fd=os.dup(0))
         lineage, config, life = (
             self.property.program_history,
             self.property.config,
@@ -324,11 +324,11 @@ class Life(System):
         )
         lineage.program_count, lineage.received_state = (
             2,
-            SimpleNamespace(children=known, before=before),
+            SimpleNamespace(children=known, rollback_target=before),
         )
         if version == "back":
-            os.close(before.area)
-            lineage.received_state.before, lineage.rollback_reason = (
+            os.close(before.revision_board_fd)
+            lineage.received_state.rollback_target, lineage.rollback_reason = (
                 None,
                 "version 2: worker 3 could not start",
             )
@@ -336,11 +336,11 @@ class Life(System):
         life.stage = life.announced_stage = SupervisorStage.RUNNING
         self.slots.sort(key=lambda slot: slot.role == lacking)  # new roles come last
         for slot in self.slots:
-            slot.ever_up, slot.respawn_at = True, 0.0
+            slot.was_ever_ready, slot.respawn_at = True, 0.0
             if slot.role != lacking:
                 self.property.open_stop_eventfd(slot)
-                slot.pid, slot.image, slot.respawn_at = self.fork(lambda: 0), 1, None
-                slot.up_at = self.machine.clock
+                slot.pid, slot.program_number, slot.respawn_at = self.fork(lambda: 0), 1, None
+                slot.ready_at = self.machine.clock
 
 
 def over(life: Life, *words: object) -> NoReturn:

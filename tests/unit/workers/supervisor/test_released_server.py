@@ -83,7 +83,7 @@ def test_rollback_state_uses_format_of_released_version(running):
     config = running.config
     resources, family = take_over(running, config, child_specs(config))
     now = build_upgrade_state(resources, family, is_reload_pending=False)
-    back = json.loads(build_rollback_state(now, running.state, "why").model_dump_json())
+    back = json.loads(build_rollback_state(now, running.state, "why").to_json())
     form = running.form
     assert form.keys() <= back.keys()
     assert all(back[name] == form[name] for name in ("form", "family", "counters", "settings"))
@@ -102,7 +102,7 @@ def test_released_version_can_take_over_again(running):
     now = build_upgrade_state(
         *take_over(running, config, child_specs(config)), is_reload_pending=True
     )
-    assert now.reload_asked
+    assert now.is_reload_pending
     assert now.counters == tuple(running.form["counters"][: len(now.counters)])
 
 

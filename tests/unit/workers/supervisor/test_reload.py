@@ -36,7 +36,7 @@ from workers.supervisor.reload import (
     validate_config_files,
 )
 from workers.supervisor.resources import SupervisorResources
-from workers.supervisor.slots import FOREVER, ProcessExit
+from workers.supervisor.slots import NO_DEADLINE, ProcessExit
 from workers.supervisor.upgrade import LiveUpgradeProcedure
 from workers.supervisor.validation import EXIT_OUT_OF_MEMORY, MAX_OUTPUT_BYTES, run_validation
 
@@ -135,7 +135,7 @@ def test_unresponsive_child_fails_reload_for_all():
 
 def test_child_of_previous_program_is_not_asked():
     world = World()
-    world.slots[1].image = 0
+    world.slots[1].program_number = 0
     world.tried(ConfigRevision(NEW, CODE))
     world.answers(world.children[0])
     assert world.config == NEW
@@ -143,11 +143,11 @@ def test_child_of_previous_program_is_not_asked():
     world.tried(ConfigRevision(NEW, NEW_CODE))
     world.answers(world.children[0])
     assert world.said[-1][0] == "reloaded"  # no warning, because no setting has changed
-    world.slots[1].leaving = True
+    world.slots[1].is_expected_to_exit = True
     world.tried(ConfigRevision(OLD, NEW_CODE))
     world.answers(world.children[0])
     assert world.said[-1][0] == "reloaded"  # no warning, because it exits when its calls end
-    world.slots[1].leaving, world.slots[1].pid = False, 0
+    world.slots[1].is_expected_to_exit, world.slots[1].pid = False, 0
     world.tried(ConfigRevision(NEW, NEW_CODE))
     world.answers(world.children[0])
     assert world.said[-1][0] == "reloaded"  # no warning, because its replacement runs this program
@@ -343,7 +343,7 @@ def test_fork_failure_rejects_reload(error, why):
     assert world.changes.next_deadline(5.0) == 5.0
     world.tick()
     assert world.reasons == [f"cannot fork the validation process: {why}"]
-    assert world.changes.next_deadline(5.0) == FOREVER
+    assert world.changes.next_deadline(5.0) == NO_DEADLINE
 
 
 def test_requests_during_reload_cause_one_more_reload():
@@ -354,7 +354,7 @@ def test_requests_during_reload_cause_one_more_reload():
     world.answers()
     assert world.trials == 2
     world.trial_ends(ProcessExit(77, ExitCode.CRASHED))
-    assert world.changes.next_deadline(world.now) == FOREVER
+    assert world.changes.next_deadline(world.now) == NO_DEADLINE
 
 
 def test_continuous_reloads_do_not_starve_upgrade(monkeypatch):

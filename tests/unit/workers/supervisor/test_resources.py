@@ -97,7 +97,7 @@ def test_worker_keeps_its_resources_and_predecessor_heartbeat_time(held, asked):
         held.open_stop_eventfd(each)
         assert first == each.stop_fd or not is_open(first)
     slot, output = family.slots[2], held.log_output
-    slot.ever_up, slot.heartbeat_at = True, 77.0
+    slot.was_ever_ready, slot.heartbeat_at = True, 77.0
     ready = os.dup(held.readiness_pipe[0])
     child = held.init_forked_child(slot, family.slots, family.generations)
     assert (child.index, child.first, child.slot, child.previous_heartbeat_at) == (
@@ -245,7 +245,7 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
     assert [
         (each.lookups_mailbox, each.clusterer_mailbox, each.stream_tables) for each in (held, taken)
     ] == [(None, None, None)] * 2
-    assert state.reload_asked
+    assert state.is_reload_pending
     # a listener that the previous program did not have
     listen = listen.model_copy(update={"tcp": listen.udp})
     with_tcp = config.model_copy(update={"listen": listen})
@@ -255,7 +255,7 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
     assert len(streams.listener_descriptors()) == 1
     streams.stop_listening()
     for change, said in (
-        ({"form": 0}, "different inter-process protocol"),
+        ({"format_version": 0}, "different inter-process protocol"),
         ({"settings": {"node": {"id": 8}, "location": {"capacity": 9}}}, "id can.*capacity can"),
     ):
         with pytest.raises(SipherdError, match=said):
@@ -270,15 +270,20 @@ def test_unused_resources_are_not_created_or_needed_by_upgrade(config, tmp_path)
 def test_upgrade_state_preserves_generations_and_children(held):
     first = create_initial_slots(SPECS, held.config.listen.udp)
     (old,), slots = first.generations, [create_worker_slot(SPECS[1], 5 + n, 4, n) for n in range(2)]
-    old.step, old.deadline, old.version = WorkerGenerationState.CLOSING, 99.5, 7
+    old.state, old.deadline, old.version = WorkerGenerationState.CLOSING, 99.5, 7
     endpoints = (Endpoint("127.0.0.3", 5070), Endpoint("127.0.0.2", 5060))
     new = WorkerGeneration(4, endpoints, slots, WorkerGenerationState.SERVING)
     family = ChildProcesses([*first.slots, *slots], [old, new])
     for n, slot in enumerate(family.slots):
-        slot.pid, slot.stop_fd, slot.image, slot.leaving = 100 + n, 50 + n, n, slot in old.slots
-        slot.started_at, slot.up_at, slot.heartbeat_at, slot.respawn_at = n, n + 1, n + 2, n + 3
+        slot.pid, slot.stop_fd, slot.program_number, slot.is_expected_to_exit = (
+            100 + n,
+            50 + n,
+            n,
+            slot in old.slots,
+        )
+        slot.started_at, slot.ready_at, slot.heartbeat_at, slot.respawn_at = n, n + 1, n + 2, n + 3
         slot.failures.extend([1.5, n])
-    text = build_upgrade_state(held, family, is_reload_pending=False).model_dump_json()
+    text = build_upgrade_state(held, family, is_reload_pending=False).to_json()
     assert adopt_inherited_children(UpgradeState.model_validate_json(text), SPECS) == family
     held.close_unused_sockets(set())
 
@@ -294,11 +299,11 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
     held.allocate_for_workers([Endpoint("127.0.0.2", free_port())], [3])
     held.lookups_mailbox.put(b"a query"), held.clusterer_mailbox.put(b"an order")
     state = build_upgrade_state(held, family, is_reload_pending=False)
-    assert (state.command, state.before.command) == (
+    assert (state.command, state.rollback_target.command) == (
         held.program_history.command,
         held.program_history.resolved_command,
     )
-    state = state.model_copy(update={"backlog": '"\xc3\xa4 waits"\n'})
+    state = state.model_copy(update={"log_backlog": '"\xc3\xa4 waits"\n'})
     del state.files["trace-off.state"]  # as handed over by a version without this file
     taken = adopt_inherited_resources(held.config, state, held.service_manager, tmp_path)
     assert (tmp_path / "trace-off.state").exists()
@@ -322,13 +327,9 @@ def test_upgrade_adopts_all_resources_and_can_roll_back(held, tmp_path):
         taken.policy_bytecode, compile_script(held.config.routing.script)
     )
     now = build_upgrade_state(taken, family, is_reload_pending=False)
-    assert (now.before, now.backlog) == (state.before, state.backlog)
-    assert (taken.program_history.program_count, now.image, now.pid, now.failed) == (
-        2,
-        3,
-        os.getpid(),
-        "",
-    )
+    assert (now.rollback_target, now.log_backlog) == (state.rollback_target, state.log_backlog)
+    assert (taken.program_history.program_count, now.program_number) == (2, 3)
+    assert (now.pid, now.rollback_reason) == (os.getpid(), "")
     taken.log.error("new")
     waited, said = map(orjson.loads, (tmp_path / "log").read_bytes().splitlines()[-2:])
     assert (waited, said["event"]) == ("ä waits", "new")

@@ -127,7 +127,9 @@ def test_narrowing_group_keeps_bound_sockets(group):
 def worker_of(generation: int, number: int) -> ChildSlot:
     """Return a worker slot whose position differs from its number."""
     spec = ChildSpec("udp worker", int)
-    return ChildSlot(spec, 2 * generation + number, 0, generation=generation, number=number)
+    return ChildSlot(
+        spec, 2 * generation + number, 0, generation=generation, position_in_generation=number
+    )
 
 
 def test_each_worker_reads_own_and_neighbour_sockets():

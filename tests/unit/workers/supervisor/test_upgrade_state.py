@@ -67,7 +67,9 @@ def form(**values: Any) -> UpgradeState:
 
 
 def previous(area: int) -> PreviousProgram:
-    return PreviousProgram(number=1, command=command(), edition="eA==", area=area)
+    return PreviousProgram(
+        program_number=1, command=command(), config_revision="eA==", revision_board_fd=area
+    )
 
 
 def test_state_round_trips_through_file():
@@ -77,11 +79,15 @@ def test_state_round_trips_through_file():
     found = upgrade_state.read_upgrade_state({HANDOVER_ENV_VAR: str(fd)})
     assert found == given
     found.check_compatibility()
-    assert {*found.fds_to_keep_open()["/"]} >= {found.lock, found.files["x.table"], before.area}
+    assert {*found.fds_to_keep_open()["/"]} >= {
+        found.lock_fd,
+        found.files["x.table"],
+        before.revision_board_fd,
+    }
 
 
 def test_unknown_fields_of_other_version_are_ignored():
-    text = json.loads(form().model_dump_json())
+    text = json.loads(form().to_json())
     text["new"] = {"a": 1}
     text["children"][0]["mood"] = "good"
     assert UpgradeState.model_validate_json(json.dumps(text)).children[0].pid == 101
@@ -150,8 +156,12 @@ def test_program_record_contains_its_configuration_revision():
         config=Config(), policy_bytecode=b"code", program_history=lineage, revision_board=board
     )
     image = build_rollback_target(resources)
-    assert (image.number, image.command, image.area) == (3, command("3"), board.fd)
-    edition = ConfigRevision.from_bytes(base64.b64decode(image.edition))
+    assert (image.program_number, image.command, image.revision_board_fd) == (
+        3,
+        command("3"),
+        board.fd,
+    )
+    edition = ConfigRevision.from_bytes(base64.b64decode(image.config_revision))
     assert edition == ConfigRevision(resources.config, b"code")
 
 
@@ -163,14 +173,14 @@ def test_rollback_state_uses_format_of_previous_program():
             "counters": counters.NAMES,
             "settings": {"node": {"id": 1, "mood": "good"}, "further": {}},
             "image": 3,
-            "events": {**came.events, "further": (os.eventfd(0),)},
+            "events": {**came.eventfds, "further": (os.eventfd(0),)},
             "streams": {"16": 9},
             "children": (place(1, pid=7), place(2, role="further")),
         }
     )
     back = upgrade_state.build_rollback_state(now, came, "version 2: too bad")
-    assert (back.image, back.before, back.own) == (1, None, before)
-    same = ("counters", "settings", "events", "streams")
+    assert (back.program_number, back.rollback_target, back.restored_program) == (1, None, before)
+    same = ("counters", "settings", "eventfds", "streams")
     assert all(getattr(back, name) == getattr(came, name) for name in same)
     assert [(child.role, child.pid) for child in back.children] == [("control", 7)]
     lineage = ProgramHistory.from_upgrade_state(back)
@@ -264,10 +274,10 @@ def test_exec_passes_all_descriptors_and_failure_makes_them_private(path, monkey
         upgrade_state.exec_with_state(program, state, {"NOTIFY_SOCKET": "@it"})
     assert (any(map(os.get_inheritable, fds)), ahead) == (False, [True])
     assert {*os.listdir("/proc/self/fd")} <= before
-    os.set_inheritable(state.lock, True)
+    os.set_inheritable(state.lock_fd, True)
     variables = {HANDOVER_ENV_VAR: str(fd := upgrade_state.write_upgrade_state(state))}
     upgrade_state.accept_upgrade_state(state, variables)
-    assert (variables, os.get_inheritable(state.lock)) == ({}, False)
+    assert (variables, os.get_inheritable(state.lock_fd)) == ({}, False)
     assert not any(os.path.exists(f"/proc/self/fd/{each}") for each in (fd, *state.files.values()))
 
 
@@ -376,7 +386,7 @@ def test_new_process_roles_get_rows_after_inherited_ones():
         ("tracer", 0, 3, 0),
         ("tracer", 1, 4, 0),
     ]
-    assert all(slot.ever_up for slot in family.slots), "who fails now is no reason to stop"
+    assert all(slot.was_ever_ready for slot in family.slots), "who fails now is no reason to stop"
     assert [slot.respawn_at for slot in family.slots] == [None, None, None, 0.0, 0.0]
     assert family.slots[0].failures.maxlen == family.slots[-1].failures.maxlen
     (generation,) = family.generations

@@ -403,22 +403,22 @@ def test_buffer_for_stalled_collector_is_limited(child):
         for turn in range(400):
             collector.send(packet), collector.send(packet)
             collector.poll(turn / 10)
-        assert collector.lost > 0
+        assert collector.dropped_packets > 0
         assert not collector.end_reason  # a configured trace does not end
         listener.accept()[0].close()
-        lost = collector.lost + collector.unsent_packets
+        lost = collector.dropped_packets + collector.unsent_packets
         collector.poll(50.0)
-        assert (collector.lost, collector.next_connect_at) == (lost, 50.0 + RECONNECT_S)
+        assert (collector.dropped_packets, collector.next_connect_at) == (lost, 50.0 + RECONNECT_S)
         assert (collector.buffered_bytes, collector.unsent) == (
             sum(map(len, collector.packets)),
             b"",
         )
-        collector.lost = 0
+        collector.dropped_packets = 0
         for _ in range(MAX_BUFFERED_BYTES // len(packet) + 1):
             collector.send(packet)
-        lost = collector.lost
+        lost = collector.dropped_packets
         collector.send(packet)
-        assert collector.lost == lost + 1 > 1
+        assert collector.dropped_packets == lost + 1 > 1
         collector.close()
 
 
@@ -434,11 +434,11 @@ def test_unsent_packets_count_as_lost_when_collector_disconnects():
         for _ in range(3):
             collector.send(bytes(500_000))
         collector.poll(0.1)
-        assert (collector.is_up, collector.lost) == (True, 0), "it is only slow"
+        assert (collector.is_up, collector.dropped_packets) == (True, 0), "it is only slow"
         listener.accept()[0].close()
         assert is_readable(collector.sock, 20_000)
         collector.poll(0.2)
-        assert (collector.lost, collector.buffered_bytes) == (3, 0)
+        assert (collector.dropped_packets, collector.buffered_bytes) == (3, 0)
 
 
 def test_reconnected_collector_gets_each_packet_once():
@@ -453,7 +453,7 @@ def test_reconnected_collector_gets_each_packet_once():
                 collector.poll(began + 0.4)
                 said.append(there.recv(99, socket.MSG_DONTWAIT))
             collector.poll(began + 1.0)
-        assert (said, collector.lost, collector.buffered_bytes) == ([b"123"] * 2, 0, 0)
+        assert (said, collector.dropped_packets, collector.buffered_bytes) == ([b"123"] * 2, 0, 0)
         assert not collector.end_reason, "that of the configuration is called for ever"
 
 
@@ -473,7 +473,7 @@ def test_slow_collector_gets_remaining_data_and_may_then_disconnect():
                 left -= len(there.recv(left)) if is_readable(there, 5) else 0
         assert is_readable(collector.sock, 20_000)
         collector.poll(0.2)
-        assert (left, collector.lost, collector.end_reason) == (
+        assert (left, collector.dropped_packets, collector.end_reason) == (
             0,
             1,
             "the collector closed the connection",
@@ -489,10 +489,10 @@ def test_only_requested_trace_ends_when_collector_is_not_listening(ends_at, ende
     for _ in range(3):
         collector.send(BYE)
     assert collector.end_reason == ended
-    assert collector.lost >= 2
-    collector.lost, collector.end_reason = 0, ""
+    assert collector.dropped_packets >= 2
+    collector.dropped_packets, collector.end_reason = 0, ""
     collector.send(bytes(70_000))  # more than a datagram holds
-    assert (collector.lost, collector.end_reason) == (1, "")
+    assert (collector.dropped_packets, collector.end_reason) == (1, "")
     collector.close()
 
 
@@ -504,7 +504,7 @@ def test_initially_unreachable_collector_gets_later_packets():
         collector.send(b"first")
         collector.address = there.getsockname()
         collector.send(b"second"), collector.close()
-        assert (collector.lost, there.recv(9, socket.MSG_DONTWAIT)) == (1, b"second")
+        assert (collector.dropped_packets, there.recv(9, socket.MSG_DONTWAIT)) == (1, b"second")
 
 
 def test_requested_trace_allows_five_seconds_for_collector_to_listen():
