@@ -14,7 +14,7 @@ from tests.storage.conftest import only_on
 from tests.storage.templates import Templates
 from tests.support.storage.sharing import LOG
 from workers.storage.provisioned_table import ROWS_PER_PAGE
-from workers.storage.provisioning import ProvisioningSyncState
+from workers.storage.provisioning_state import ProvisioningSyncState
 from workers.storage.setup import run_in_db_transaction
 from workers.storage.subscribers import add_user
 

@@ -51,7 +51,8 @@ from proxy.features.b2bua.parking import run_parking_actions, start_recall
 from proxy.features.b2bua.recall import may_recall
 from proxy.features.b2bua.reinvite import SessionRefreshResponseHandler, record_reinvite_2xx
 from proxy.features.b2bua.sdp_origin import OriginRewriter, has_origins
-from proxy.features.b2bua.transfer import Transfer, bye_end_reason
+from proxy.features.b2bua.transfer import Transfer
+from proxy.features.b2bua.transferor import bye_end_reason
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.cseq import shift_request_cseq
 from proxy.features.dialog_tracking.identity import header_line

@@ -108,6 +108,19 @@ def has_media_address_changed(sdp: bytes, previous_sdp: bytes) -> bool:
     return places[0] != places[1]
 
 
+def has_transferee_accepted_target(transfer_state: TransferState) -> bool:
+    """Return True if an attended transfer needs no further re-INVITE to the transferee.
+
+    That is so if the transfer target has accepted the transferee's SDP without changing the media
+    address that the transferee already knows.
+    """
+    if not transfer_state.accepted_target_sdp or not transfer_state.sdp_offered_to_target:
+        return False
+    return not has_media_address_changed(
+        transfer_state.target_sdp, transfer_state.accepted_target_sdp
+    )
+
+
 class TransfereeOfferRequest(Reinvite):
     """A re-INVITE without SDP that asks the transferee for an offer; the ACK has the answer.
 

@@ -65,7 +65,8 @@ from proxy.features.b2bua.refer import (
     transferor_headers,
     user_uri,
 )
-from proxy.features.b2bua.transfer import OPEN_OFFER_TIMEOUT_S, Transfer, transferee_party
+from proxy.features.b2bua.stored_transfer import transferee_party
+from proxy.features.b2bua.transfer import OPEN_OFFER_TIMEOUT_S, Transfer
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.dialog_tracking.identity import is_restricted, stored_identity
 from proxy.features.gateways.failover import sending_gateway

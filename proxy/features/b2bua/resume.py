@@ -21,7 +21,7 @@ from proxy.features.b2bua.bridges import BridgeManager
 from proxy.features.b2bua.click_to_dial import start_click_to_call
 from proxy.features.b2bua.refer import decode_billed_user, find_party_leg
 from proxy.features.b2bua.refer_handler import prepare_target_call
-from proxy.features.b2bua.transfer import transferee_party
+from proxy.features.b2bua.stored_transfer import transferee_party
 from proxy.features.dialog_tracking.call_tracker import CallTracker
 from proxy.features.toll_fraud.parties import find_dialog_party, local_aor
 from proxy.features.toll_fraud.payers import user_billed_for_recall, user_for_aor

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from proxy.dialog.bridge import (
     STEP_AWAITING_OFFER,
@@ -25,28 +25,18 @@ from proxy.dialog.bridge import (
     STEP_FAILED,
     STEP_MOVING_TRANSFEREE,
     STEP_UPDATING_TARGET,
-    Bridge,
     CallEnd,
     TransferState,
-    confirm_leg,
     is_party_present,
-    last_received_cseq,
     last_sent_cseq,
     read_bridge,
     read_parking_state,
-    read_transfer_state,
-    rebase_cseq,
-    store_transfer_state,
     vacate_end,
 )
-from proxy.dialog.cseq_shift import allocate_cseq
-from proxy.dialog.deadlines import next_check_time
-from proxy.dialog.decoded import DialogRecord, Leg
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, END_REQUESTED, MEDIA
-from proxy.dialog.local_requests import RequestContent
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER, END_REQUESTED
 from proxy.dialog.record import dialog_key
-from proxy.dialog.states import DialogState, EndReason
+from proxy.dialog.states import DialogState
 from proxy.features.b2bua.attended_transfer import (
     inactive_sdp,
     request_target_offer,
@@ -54,6 +44,7 @@ from proxy.features.b2bua.attended_transfer import (
 )
 from proxy.features.b2bua.bridged_calls import BridgedCalls
 from proxy.features.b2bua.bridged_media import rewrite_sdp_for_leg
+from proxy.features.b2bua.bridging import bridge_records
 from proxy.features.b2bua.connected_line import connected_line_header
 from proxy.features.b2bua.hold_music import MusicOnHold
 from proxy.features.b2bua.local_leg import free_parking_slot
@@ -62,55 +53,40 @@ from proxy.features.b2bua.offer_answer import (
     TargetReinvite,
     TransfereeOfferRequest,
     TransfereeReinvite,
-    has_media_address_changed,
+    has_transferee_accepted_target,
     is_sdp_compatible,
     on_transferee_offer,
     reusable_sdp_offer,
     update_target_sdp,
 )
 from proxy.features.b2bua.recall import build_recall_state, may_recall
-from proxy.features.b2bua.refer import refer_notify_content
 from proxy.features.b2bua.reinvite import MAX_GLARE_RETRIES, SdpCallback, ignore_sdp
 from proxy.features.b2bua.session_refresh import due_refresh_sdp
-from proxy.features.b2bua.states import TransferEvent, next_transfer_step
+from proxy.features.b2bua.states import TransferEvent
+from proxy.features.b2bua.stored_transfer import apply_transfer_event, transferee_party
+from proxy.features.b2bua.transferor import (
+    RESPONSE_WAIT_S,
+    TransferorDialog,
+    bye_end_reason,
+    mark_leg_ended,
+)
 from proxy.features.dialog_tracking.setup_state import remove_setup_state
-from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag, is_media_anchored
-from proxy.features.media.music_on_hold import start_music, stop_music
-from proxy.features.topology_hiding.session_timers import store_session_timers as note_timers
+from proxy.features.media.music_on_hold import stop_music
 from proxy.features.uac.dialog_requests import OneShotCallback, mark_bye_done
 from proxy.limits.counters import TRANSFERS_FAILED, TRANSFERS_JOINED
 from proxy.sip.message import Message
 from proxy.sip.sdp import extract_sdp
 from proxy.transaction.states import TransactionState
-from proxy.transaction.timers import TimerOwner
 
 if TYPE_CHECKING:
     from proxy.core.request import ServerRequest
 
 OFFER_TIMER, GLARE_TIMER, CLEANUP_TIMER, WATCHDOG_TIMER = range(4)  # timer IDs
 OPEN_OFFER_TIMEOUT_S: Final = 5.0  # time to answer an offer; phones hang up after 32 s (§13.3.1.4)
-RESPONSE_WAIT_S: Final = 2.0  # wait for the response to the final NOTIFY, or to a BYE when parking
 SIPFRAG_200_OK: Final = b"200 OK"
-SIPFRAG: Final = b"message/sipfrag;version=2.0"
-
-TransferStateUpdate = Callable[[DialogRecord, TransferState], bool]
-CseqPairs = tuple[tuple[int, int], tuple[int, int]]  # two results of `_last_cseqs`
 
 
-class BridgeEndpoint(NamedTuple):
-    """One of the two calls that a transfer is about to bridge.
-
-    `vacant_end` is the end (caller or callee) that the transferor leaves. `cdr_call_id` is the
-    call's ID in CDRs, and `shared_dialog_flags` are the dialog flags that are copied to the other
-    call.
-    """
-
-    vacant_end: CallEnd
-    cdr_call_id: bytes
-    shared_dialog_flags: int
-
-
-class Transfer(TimerOwner):
+class Transfer(TransferorDialog):
     """The state machine that carries out one call transfer on this worker.
 
     It calls the transfer target, re-INVITEs the transferee, bridges the two and notifies the
@@ -118,10 +94,7 @@ class Transfer(TimerOwner):
     """
 
     def __init__(self, bridges: BridgedCalls, key: bytes) -> None:
-        self.bridges = bridges
-        self.worker = bridges.worker
-        self.sender = bridges.sender
-        self.key = key
+        super().__init__(bridges, key)
         self.target_request: ServerRequest | None = None  # the INVITE to the transfer target
         # that INVITE as injected; its responses can outlive the plan
         self.invite: Message | None = None
@@ -137,7 +110,6 @@ class Transfer(TimerOwner):
         self.ack_request: AckRequest | None = None
         self.music_on_hold: MusicOnHold | None = None  # the transferee's hold or music
         self.is_hold_pending = False  # the transferor's hold re-INVITE is pending
-        self.is_retired = False  # if True, a plan in the dialog belongs to a later transfer
 
     # -- responses from the transfer target -------------------------------------------------------
 
@@ -276,7 +248,7 @@ class Transfer(TimerOwner):
             self.control_relay_music(moved, stop_music)
         if transfer_state.bye_pending:
             self.abort_after_answer(b"487 Request Terminated")
-        elif _has_transferee_accepted_target(transfer_state):
+        elif has_transferee_accepted_target(transfer_state):
             self.start_bridging(transfer_state.target_ack_cseq, b"")
         elif transfer_state.sdp_offered_to_target and transfer_state.needs_transferee_offer:
             self.request_transferee_offer(partial(on_transferee_offer, self))
@@ -445,95 +417,22 @@ class Transfer(TimerOwner):
         dialog, state = self.load_dialog_and_state()
         if dialog is None or state is None:
             return
-        moved, new = (
-            transferee_party(dialog, state),
-            self.bridges.load_dialog(state.target_call_key),
-        )
-        other = self.bridges.load_dialog(moved.key)
-        if new is None or other is None or not (new.is_live and other.is_live):
+        transferee = transferee_party(dialog, state)
+        target_call = self.bridges.load_dialog(state.target_call_key)
+        transferee_call = self.bridges.load_dialog(transferee.key)
+        if (
+            target_call is None
+            or transferee_call is None
+            or not (target_call.is_live and transferee_call.is_live)
+        ):
             self.target_tag = state.target_call_tag
             self.abort_after_answer(b"487 Request Terminated")
             return
-        is_caller = bool(state.target_is_caller)  # in the target's own dialog
-        ours = CallEnd(state.target_call_key, new.did, state.target_call_tag, not is_caller)
-        counts = (
-            _last_cseqs(other, moved.tag, moved.is_caller),
-            _last_cseqs(new, state.target_call_tag, is_caller),
-        )
-        flags = MEDIA if is_media_anchored(new) or is_media_anchored(other) else 0
-        target_endpoint = BridgeEndpoint(ours, new.record().unique_did.encode(), flags)
-        transferee_endpoint = BridgeEndpoint(
-            moved.opposite, other.record().unique_did.encode(), flags
-        )
-        new.edit_record(
-            partial(
-                self._link_record,
-                call_end=ours,
-                partner=transferee_endpoint,
-                cseq_pairs=counts[::-1],
-            )
-        )
-        if state.is_attended:
-            new.edit_record(partial(_store_consultation_final_step, transfer_state=state))
-        if moved.key != self.key:
-            other.edit_record(
-                partial(
-                    self._link_record,
-                    call_end=moved.opposite,
-                    partner=target_endpoint,
-                    cseq_pairs=counts,
-                )
-            )
-
-        def note(record: DialogRecord, state: TransferState) -> bool:
-            if not _apply_transfer_event(state, TransferEvent.LEGS_BRIDGED):
-                return False
-            state.target_sdp = b""
-            if state.is_attended:  # the consultation call's worker sends the ACK
-                state.transferee_sdp, state.target_ack_cseq = b"", 0
-            gone = CallEnd(
-                record.key, dialog.did, state.callee_tag, bool(state.transferor_is_caller)
-            )
-            if moved.key == self.key:
-                self._link_record(record, gone, target_endpoint, counts)
-            else:
-                vacate_end(
-                    record,
-                    gone.opposite,
-                    partner_unique_did=Bridge.decode(record.bridge_state).partner_unique_did,
-                )
-            return True
-
-        if self.update_stored_state(note):
+        if bridge_records(self, dialog, state, transferee, transferee_call, target_call):
             self.worker.counters.add(TRANSFERS_JOINED, 1)
         if state.is_attended:
             self.bridges.notify_owning_worker(state.target_call_key)
         self.complete_transfer()
-
-    def _link_record(
-        self,
-        record: DialogRecord,
-        call_end: CallEnd,
-        partner: BridgeEndpoint,
-        cseq_pairs: CseqPairs,
-    ) -> bool:
-        """Store in the dialog record of one of a transfer's two calls that it is bridged to the
-        other.
-
-        `call_end` is the end (caller or callee) that the transferor leaves, and `partner` describes
-        the other call. `cseq_pairs` has the last CSeq numbers of the party that stays in this call,
-        then those of the party in the other call. Return False if the leg no longer exists.
-        """
-        leg = record.find_callee(call_end.tag)
-        if leg is None:
-            return False
-        rebase_cseq(leg, not call_end.is_caller, cseq_pairs[0][0], cseq_pairs[1][1])
-        vacate_end(record, call_end, partner.vacant_end, partner.cdr_call_id)
-        record.flags |= partner.shared_dialog_flags
-        if call_end.is_caller:
-            confirm_leg(leg, record)
-        record.next_check_at = next_check_time(record, self.worker.wall, self.sender.intervals)
-        return True
 
     def complete_transfer(self) -> None:
         """Complete a bridged transfer: stop the music, ACK the target and notify the transferor."""
@@ -566,7 +465,7 @@ class Transfer(TimerOwner):
             if transfer_state.transferor_left:
                 dialog.edit_record(
                     partial(
-                        _mark_leg_ended, tag=transfer_state.callee_tag, now_ms=self.worker.wall_ms
+                        mark_leg_ended, tag=transfer_state.callee_tag, now_ms=self.worker.wall_ms
                     )
                 )
             self.close()
@@ -583,60 +482,6 @@ class Transfer(TimerOwner):
             close_once.on_final_status
         ):
             close_once.on_final_status(0)
-
-    def release_transferor_early(self) -> None:
-        """Send BYE to the transferor before the transfer's outcome is known."""
-        _, current_state = self.load_dialog_and_state()
-
-        def report(status: int) -> None:
-            _, transfer_state = self.load_dialog_and_state()
-            if (
-                current_state is not None
-                and transfer_state is not None
-                and transfer_state.refer == current_state.refer
-            ):
-                self.on_transferor_left()  # otherwise another transfer has started meanwhile
-
-        self._send_bye_to_transferor(report)
-
-    def _send_bye_to_transferor(self, on_status: Callable[[int], None]) -> bool:
-        """Send BYE to the transferor; return False if its leg is gone."""
-        taken: list[int] = []
-
-        def take(record: DialogRecord, plan: TransferState) -> bool:
-            leg, bit = (
-                record.find_callee(plan.callee_tag),
-                BYE_TO_CALLER if plan.transferor_is_caller else BYE_TO_CALLEE,
-            )
-            if leg is None:
-                return False
-            if not leg.flags & bit:
-                allocate_cseq(leg, bool(plan.transferor_is_caller))
-            leg.flags |= bit
-            taken[:] = [
-                leg.caller_generated_cseq if plan.transferor_is_caller else leg.generated_cseq
-            ]
-            return True
-
-        return self.update_stored_state(take) and self._send_to_transferor(
-            "BYE", taken[0], on_status, RequestContent()
-        )
-
-    def _send_to_transferor(
-        self, method: str, cseq: int, on_status: Callable[[int], None], content: RequestContent
-    ) -> bool:
-        """Send an in-dialog request to the transferor; return False if its leg is gone."""
-        _, transfer_state = self.load_dialog_and_state()
-        found = (
-            None
-            if transfer_state is None
-            else self.bridges.find_party(transfer_state.transferor_end(self.key))
-        )
-        if transfer_state is None or found is None:
-            return False
-        to = found.record, found.leg, bool(transfer_state.transferor_is_caller)
-        self.sender.send_in_dialog_request(*to, method, cseq, on_status, content)
-        return True
 
     # -- failure ----------------------------------------------------------------------------------
 
@@ -683,7 +528,7 @@ class Transfer(TimerOwner):
                 return False
             transfer_state = build_recall_state(self.worker.signer, self.key, failed)
             transfer_state.step = failed.step
-            return _apply_transfer_event(
+            return apply_transfer_event(
                 transfer_state, TransferEvent.RECALL
             ) and self.bridges.store_transfer_and_schedule(record, transfer_state)
 
@@ -727,7 +572,7 @@ class Transfer(TimerOwner):
             elif transfer_state.transferor_left and is_party_present(
                 record, bool(transfer_state.transferor_is_caller)
             ):
-                _mark_leg_ended(record, transfer_state.callee_tag, self.worker.wall_ms)
+                mark_leg_ended(record, transfer_state.callee_tag, self.worker.wall_ms)
             left[:] = [transfer_state] if transfer_state.transferor_left else []
             return True
 
@@ -736,75 +581,7 @@ class Transfer(TimerOwner):
         if left:
             self.bridges.end_call(self.key, bye_end_reason(bool(left[0].transferor_is_caller)))
 
-    # -- NOTIFY to the transferor -----------------------------------------------------------------
-
-    def notify_transferor(self, status: bytes, on_done: Callable[[], None] | None = None) -> None:
-        """Report the progress of the transfer to the transferor in a NOTIFY with the SIP `status`.
-
-        If the callback `on_done` is given, this is the final NOTIFY, and `on_done` runs after it.
-        """
-        taken: list[int] = []
-
-        def take(record: DialogRecord, plan: TransferState) -> bool:
-            leg = record.find_callee(plan.callee_tag)
-            is_news = (
-                not plan.final_notify_only
-                or on_done is not None
-                or plan.notified_status in (b"", status)
-            )
-            if leg is None or plan.suppress_notify or plan.transferor_left or not is_news:
-                return False
-            if plan.notified_status != status:
-                plan.notified_status, plan.notify_cseq = (
-                    status,
-                    allocate_cseq(leg, bool(plan.transferor_is_caller)),
-                )
-            taken[:] = [plan.notify_cseq, plan.refer_cseq]
-            return True
-
-        once = OneShotCallback(on_done)
-        if not self.update_stored_state(take):
-            once.on_final_status(0)
-            return
-        headers, body = refer_notify_content(taken[1], status, on_done is not None)
-        if on_done is not None:
-            self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, once, 0)
-        self._send_to_transferor(
-            "NOTIFY", taken[0], once.on_final_status, RequestContent(headers, body, SIPFRAG)
-        )
-
     # -- hang-ups ---------------------------------------------------------------------------------
-
-    def on_transferor_left(self) -> None:
-        """Continue the transfer after the transferor's BYE, with music for the transferee."""
-        self.set_stored_state_fields(transferor_left=1)
-        dialog, transfer_state = self.load_dialog_and_state()
-        if dialog is None or transfer_state is None:
-            return
-        # the transferor's session timer ends
-        note_timers(self.worker, dialog, {bool(transfer_state.transferor_is_caller): None})
-        if (
-            transfer_state.step in (STEP_CALLING_TARGET, STEP_AWAITING_OFFER)
-            and not transfer_state.moh_uri
-        ):
-            self.control_relay_music(transferee_party(dialog, transfer_state), start_music)
-
-    def control_relay_music(
-        self, transferee: CallEnd, action: Callable[[MediaAnchor, Dialog, bytes], None]
-    ) -> None:
-        """Start or stop the music on hold that the media relay plays to the transferee.
-
-        `action` is the function that starts or stops it. Nothing happens if the call has no media
-        relay.
-        """
-        other, media = (
-            self.bridges.load_dialog(transferee.key),
-            self.worker.features.get(MediaAnchor),
-        )
-        if other is not None and media is not None:
-            action(
-                media, other, dialog_caller_tag(other) if transferee.is_caller else transferee.tag
-            )
 
     def cancel(self) -> None:
         """Cancel the transfer because the original call is ending."""
@@ -825,84 +602,7 @@ class Transfer(TimerOwner):
         elif self.target_request is not None:
             self.target_request.cancel(b"", self.worker.now)
 
-    def end_music_on_hold(self) -> None:
-        """End the call to the music-on-hold server, if there is one."""
-        _, transfer_state = self.load_dialog_and_state()
-        dialog = (
-            self.bridges.load_dialog(transfer_state.moh_call_key)
-            if transfer_state is not None and transfer_state.moh_call_key
-            else None
-        )
-        if dialog is None or not dialog.is_live:
-            return
-        taken = [leg.tag for leg in dialog.record().callees if leg.is_confirmed]
-        # a worker crashed before sending the ACK
-        if taken and dialog.state == DialogState.CONFIRMED_NA:
-            self.bridges.ack_and_bye(dialog.key, taken[0])
-        else:
-            self.bridges.end_call(dialog.key, EndReason.DOWNSTREAM_BYE)
-
-    # -- stored state and timers ------------------------------------------------------------------
-
-    def load_dialog(self) -> Dialog | None:
-        """Return the current state of the dialog in which the transfer was requested."""
-        return self.bridges.load_dialog(self.key)
-
-    def load_dialog_and_state(self) -> tuple[Dialog | None, TransferState | None]:
-        """Return the dialog of this transfer and the `TransferState` stored in it.
-
-        Either is None if it no longer exists.
-        """
-        dialog = self.load_dialog()
-        return dialog, None if dialog is None or self.is_retired else read_transfer_state(
-            dialog.encoded_record
-        )
-
-    def update_stored_state(self, change: TransferStateUpdate) -> bool:
-        """Apply `change` atomically to the stored `TransferState` and its dialog record.
-
-        Return False if nothing changed.
-        """
-        dialog = self.load_dialog()
-
-        def edit(record: DialogRecord) -> bool:
-            if not record.transfer_state:
-                return False
-            transfer_state = TransferState.decode(record.transfer_state)
-            return change(record, transfer_state) and self.bridges.store_transfer_and_schedule(
-                record, transfer_state
-            )
-
-        return dialog is not None and not self.is_retired and dialog.edit_record(edit)
-
-    def set_stored_state_fields(self, **values: bytes | int) -> bool:
-        """Set fields of the `TransferState` that is stored in the dialog record.
-
-        Without arguments, only record that a worker is still handling the transfer.
-        """
-
-        def put(record: DialogRecord, plan: TransferState) -> bool:
-            for name, value in values.items():
-                setattr(plan, name, value)
-            return True
-
-        return self.update_stored_state(put)
-
-    def advance_state_machine(self, event: TransferEvent, **values: bytes | int) -> bool:
-        """Apply an event to the transfer's state machine and store the new step.
-
-        `values` are `TransferState` fields to store with it. Return False if the event is ignored
-        at the current step.
-        """
-
-        def put(record: DialogRecord, plan: TransferState) -> bool:
-            if not _apply_transfer_event(plan, event):
-                return False
-            for name, value in values.items():
-                setattr(plan, name, value)
-            return True
-
-        return self.update_stored_state(put)
+    # -- lifetime and timers ----------------------------------------------------------------------
 
     def mark_still_in_progress(self) -> None:
         """Record that the transfer is still in progress, so that no other worker restarts it.
@@ -985,85 +685,3 @@ class Transfer(TimerOwner):
             if self.music_on_hold is not None:
                 self.music_on_hold.detach_from_media_server()
                 self.music_on_hold = None
-
-
-def _apply_transfer_event(transfer_state: TransferState, event: TransferEvent) -> bool:
-    """Move a transfer to the step that follows `event`; return False if the event is ignored."""
-    step = next_transfer_step(transfer_state.step, event)
-    if step is not None:
-        transfer_state.step = step
-    return step is not None
-
-
-def _has_transferee_accepted_target(transfer_state: TransferState) -> bool:
-    """Return True if an attended transfer needs no further re-INVITE to the transferee.
-
-    That is so if the transfer target has accepted the transferee's SDP without changing the media
-    address that the transferee already knows.
-    """
-    if not transfer_state.accepted_target_sdp or not transfer_state.sdp_offered_to_target:
-        return False
-    return not has_media_address_changed(
-        transfer_state.target_sdp, transfer_state.accepted_target_sdp
-    )
-
-
-def transferee_party(dialog: Dialog, transfer_state: TransferState) -> CallEnd:
-    """Return a reference to the transferee's end of its call.
-
-    The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
-    is bridged to `dialog`.
-    """
-    bridge = read_bridge(dialog.encoded_record)
-    if (
-        bridge is not None
-        and bridge.partner is not None
-        and bridge.is_caller_vacant != transfer_state.transferor_is_caller
-    ):
-        return bridge.partner.opposite
-    return CallEnd(
-        dialog.key, dialog.did, transfer_state.callee_tag, not transfer_state.transferor_is_caller
-    )
-
-
-def _store_consultation_final_step(record: DialogRecord, transfer_state: TransferState) -> bool:
-    """Store the last step of an attended transfer in the record of the consultation call.
-
-    That call's worker then sends the ACK to the transfer target and releases the transferor.
-    """
-    left = TransferState(
-        STEP_BRIDGED,
-        callee_tag=transfer_state.target_call_tag,
-        transferor_is_caller=int(not transfer_state.target_is_caller),
-        suppress_notify=1,
-    )
-    left.target_call_key, left.target_call_tag, left.target_is_caller = (
-        record.key,
-        transfer_state.target_call_tag,
-        transfer_state.target_is_caller,
-    )
-    left.transferee_sdp, left.target_ack_cseq = (
-        transfer_state.transferee_sdp,
-        transfer_state.target_ack_cseq,
-    )
-    store_transfer_state(record, left)
-    return True
-
-
-def _mark_leg_ended(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
-    """Mark a leg as ended so that it gets no BYE; return False if it does not exist."""
-    leg = record.find_callee(tag)
-    if leg is not None:
-        leg.state, leg.ended_at_ms = DialogState.DELETED, now_ms
-    return leg is not None
-
-
-def bye_end_reason(caller: bool) -> EndReason:
-    """Return the end reason for a hang-up by the caller (`caller` True) or the callee."""
-    return EndReason.DOWNSTREAM_BYE if caller else EndReason.UPSTREAM_BYE
-
-
-def _last_cseqs(dialog: Dialog, tag: bytes, is_caller: bool) -> tuple[int, int]:
-    """Return the last CSeq sent to a party and the last CSeq received from it."""
-    leg = dialog.record().find_callee(tag) or Leg()
-    return last_sent_cseq(leg, is_caller), last_received_cseq(leg, is_caller)

@@ -34,7 +34,7 @@ from workers.runtime.mailbox import Mailbox
 from workers.runtime.user_cache import get_subscriber_cache, subscriber_cache_keys
 from workers.settings.sections import Config
 from workers.settings.value_types import Endpoint
-from workers.storage import provisioning
+from workers.storage import provisioning, provisioning_state
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import SqlStatementRejected
 from workers.storage.provisioned_table import ProvisionedTable
@@ -43,8 +43,8 @@ from workers.storage.provisioning import (
     MAX_QUEUED_MESSAGES,
     ProvisioningReplicator,
     ProvisioningSyncThread,
-    _read_change_token,
 )
+from workers.storage.provisioning_state import _read_change_token
 from workers.storage.row_caches import MAX_SINGLE_INVALIDATIONS, RowCacheInvalidator
 from workers.storage.row_writer import split_into_write_chunks
 from workers.storage.subscribers import add_user
@@ -317,15 +317,15 @@ def test_unshareable_rows_do_not_block_others(child, tmp_path, lines):
 
 
 def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatch):
-    for name in ("provisioning.ROWS_PER_PAGE", "provisioned_table.ROWS_PER_PAGE"):
+    for name in ("provisioning_state.ROWS_PER_PAGE", "provisioned_table.ROWS_PER_PAGE"):
         monkeypatch.setattr(f"workers.storage.{name}", 4)
     monkeypatch.setattr(
-        provisioning,
+        provisioning_state,
         "split_into_write_chunks",
         lambda some, most=50: split_into_write_chunks(some, most),
     )
     # so that several responses are needed
-    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 4_000)
+    monkeypatch.setattr(provisioning_state, "MESSAGE_BYTES", 4_000)
     one, other = Side(child, tmp_path, 1, "domain"), Side(child, tmp_path, 2, "domain")
     numbers = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 81)"
     in_database(one, f"INSERT INTO domain (domain) {numbers} SELECT i || '.example' FROM n")
@@ -338,8 +338,8 @@ def test_a_table_of_several_pages_is_read_to_its_end(child, tmp_path, monkeypatc
     in_database(one, "DELETE FROM domain WHERE id IN (9, 80)")
     assert look(one) == {"domain": [["80.example"], ["9.example"]]}
     # as if each bucket had more records than are read at once
-    monkeypatch.setattr(provisioning, "BUCKETS", 1)
-    monkeypatch.setattr(provisioning, "RECORDS_PER_QUERY", 2)
+    monkeypatch.setattr(provisioning_state, "BUCKETS", 1)
+    monkeypatch.setattr(provisioning_state, "RECORDS_PER_QUERY", 2)
     assert len(pass_on(one, other)["domain"]) == 2
 
 
@@ -468,7 +468,7 @@ def by_checksums(monkeypatch: pytest.MonkeyPatch) -> None:
     def traces(connection: Any, tables: list[str]) -> Any:
         return [connection.exec_driver_sql(f"SELECT * FROM {name}").all() for name in tables]
 
-    monkeypatch.setattr(provisioning, "_read_change_token", traces)
+    monkeypatch.setattr(provisioning_state, "_read_change_token", traces)
 
 
 @pytest.mark.usefixtures("by_checksums")
@@ -493,15 +493,15 @@ def test_immediate_undo_of_replicated_change_is_replicated_back(child, tmp_path)
 
 @pytest.mark.usefixtures("by_checksums")
 def test_write_during_scan_and_later_undo_are_both_detected(child, tmp_path, monkeypatch):
-    side, traces = Side(child, tmp_path, 1, "domain"), provisioning._read_change_token
+    side, traces = Side(child, tmp_path, 1, "domain"), provisioning_state._read_change_token
 
     def come_between(*asked: Any) -> Any:
-        monkeypatch.setattr(provisioning, "_read_change_token", traces)
+        monkeypatch.setattr(provisioning_state, "_read_change_token", traces)
         found = traces(*asked)
         in_database(side, "INSERT INTO domain (domain) VALUES ('a')")
         return found
 
-    monkeypatch.setattr(provisioning, "_read_change_token", come_between)
+    monkeypatch.setattr(provisioning_state, "_read_change_token", come_between)
     assert look(side) == {"domain": [["a"]]}
     in_database(side, "DELETE FROM domain")
     assert look(side) == {"domain": [["a"]]}
@@ -510,7 +510,7 @@ def test_write_during_scan_and_later_undo_are_both_detected(child, tmp_path, mon
 @pytest.mark.parametrize(("records", "letters"), [(100, 0), (20, 300)])
 def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, records, letters):
     """The cases are many removals, which have no rows, and a few long rows."""
-    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 2_000)
+    monkeypatch.setattr(provisioning_state, "MESSAGE_BYTES", 2_000)
     side, keys = Side(child, tmp_path, 1, "domain"), [[f"{n}.example"] for n in range(records)]
     rows = side.thread._rows
     if letters:
@@ -532,7 +532,7 @@ def test_each_response_fits_message_size_limit(child, tmp_path, monkeypatch, rec
 
 def test_responses_cover_all_tables_bucket_by_bucket(child, tmp_path, monkeypatch):
     """An oversized record does not hide the others in its bucket."""
-    monkeypatch.setattr(provisioning, "MESSAGE_BYTES", 1)
+    monkeypatch.setattr(provisioning_state, "MESSAGE_BYTES", 1)
     side = Side(child, tmp_path, 1)
     names = sorted(map(str, range(200)), key=lambda name: record_id_for_key("domain", [name]))
     long, short = next(
@@ -696,7 +696,9 @@ def test_undo_after_half_finished_scan_is_detected(child, tmp_path, monkeypatch)
     in_database(side, "UPDATE domain SET attrs = 'new'")
     with monkeypatch.context() as patched:
         patched.setattr(
-            provisioning, "split_into_write_chunks", lambda some: chain([some], map(away, [0]))
+            provisioning_state,
+            "split_into_write_chunks",
+            lambda some: chain([some], map(away, [0])),
         )
         with pytest.raises(DatabaseUnavailable):
             look(side)

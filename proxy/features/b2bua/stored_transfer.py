@@ -1,0 +1,137 @@
+"""Access to the state of a running transfer, which is stored in its dialog record."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from proxy.dialog.bridge import (
+    CallEnd,
+    TransferState,
+    read_bridge,
+    read_transfer_state,
+)
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.states import DialogState, EndReason
+from proxy.features.b2bua.bridged_calls import BridgedCalls
+from proxy.features.b2bua.states import TransferEvent, next_transfer_step
+from proxy.transaction.timers import TimerOwner
+
+TransferStateUpdate = Callable[[DialogRecord, TransferState], bool]
+
+
+class StoredTransfer(TimerOwner):
+    """Base class of `Transfer` that reads and updates its `TransferState`.
+
+    `key` identifies the dialog in which the transfer was requested.
+    """
+
+    def __init__(self, bridges: BridgedCalls, key: bytes) -> None:
+        self.bridges = bridges
+        self.worker = bridges.worker
+        self.sender = bridges.sender
+        self.key = key
+        self.is_retired = False  # if True, a plan in the dialog belongs to a later transfer
+
+    def load_dialog(self) -> Dialog | None:
+        """Return the current state of the dialog in which the transfer was requested."""
+        return self.bridges.load_dialog(self.key)
+
+    def load_dialog_and_state(self) -> tuple[Dialog | None, TransferState | None]:
+        """Return the dialog of this transfer and the `TransferState` stored in it.
+
+        Either is None if it no longer exists.
+        """
+        dialog = self.load_dialog()
+        return dialog, None if dialog is None or self.is_retired else read_transfer_state(
+            dialog.encoded_record
+        )
+
+    def update_stored_state(self, change: TransferStateUpdate) -> bool:
+        """Apply `change` atomically to the stored `TransferState` and its dialog record.
+
+        Return False if nothing changed.
+        """
+        dialog = self.load_dialog()
+
+        def edit(record: DialogRecord) -> bool:
+            if not record.transfer_state:
+                return False
+            transfer_state = TransferState.decode(record.transfer_state)
+            return change(record, transfer_state) and self.bridges.store_transfer_and_schedule(
+                record, transfer_state
+            )
+
+        return dialog is not None and not self.is_retired and dialog.edit_record(edit)
+
+    def set_stored_state_fields(self, **values: bytes | int) -> bool:
+        """Set fields of the `TransferState` that is stored in the dialog record.
+
+        Without arguments, only record that a worker is still handling the transfer.
+        """
+
+        def put(record: DialogRecord, plan: TransferState) -> bool:
+            for name, value in values.items():
+                setattr(plan, name, value)
+            return True
+
+        return self.update_stored_state(put)
+
+    def advance_state_machine(self, event: TransferEvent, **values: bytes | int) -> bool:
+        """Apply an event to the transfer's state machine and store the new step.
+
+        `values` are `TransferState` fields to store with it. Return False if the event is ignored
+        at the current step.
+        """
+
+        def put(record: DialogRecord, plan: TransferState) -> bool:
+            if not apply_transfer_event(plan, event):
+                return False
+            for name, value in values.items():
+                setattr(plan, name, value)
+            return True
+
+        return self.update_stored_state(put)
+
+    def end_music_on_hold(self) -> None:
+        """End the call to the music-on-hold server, if there is one."""
+        _, transfer_state = self.load_dialog_and_state()
+        dialog = (
+            self.bridges.load_dialog(transfer_state.moh_call_key)
+            if transfer_state is not None and transfer_state.moh_call_key
+            else None
+        )
+        if dialog is None or not dialog.is_live:
+            return
+        answered_tags = [leg.tag for leg in dialog.record().callees if leg.is_confirmed]
+        # a worker crashed before sending the ACK
+        if answered_tags and dialog.state == DialogState.CONFIRMED_NA:
+            self.bridges.ack_and_bye(dialog.key, answered_tags[0])
+        else:
+            self.bridges.end_call(dialog.key, EndReason.DOWNSTREAM_BYE)
+
+
+def apply_transfer_event(transfer_state: TransferState, event: TransferEvent) -> bool:
+    """Move a transfer to the step that follows `event`; return False if the event is ignored."""
+    step = next_transfer_step(transfer_state.step, event)
+    if step is not None:
+        transfer_state.step = step
+    return step is not None
+
+
+def transferee_party(dialog: Dialog, transfer_state: TransferState) -> CallEnd:
+    """Return a reference to the transferee's end of its call.
+
+    The transferee is the transferor's peer. After an earlier transfer it may be in the dialog that
+    is bridged to `dialog`.
+    """
+    bridge = read_bridge(dialog.encoded_record)
+    if (
+        bridge is not None
+        and bridge.partner is not None
+        and bridge.is_caller_vacant != transfer_state.transferor_is_caller
+    ):
+        return bridge.partner.opposite
+    return CallEnd(
+        dialog.key, dialog.did, transfer_state.callee_tag, not transfer_state.transferor_is_caller
+    )

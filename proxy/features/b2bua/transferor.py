@@ -1,0 +1,165 @@
+"""The dialog with the transferor during a transfer: NOTIFYs, and the BYE of either party."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from proxy.dialog.bridge import (
+    STEP_AWAITING_OFFER,
+    STEP_CALLING_TARGET,
+    CallEnd,
+    TransferState,
+)
+from proxy.dialog.cseq_shift import allocate_cseq
+from proxy.dialog.decoded import DialogRecord
+from proxy.dialog.dialog import Dialog
+from proxy.dialog.layout import BYE_TO_CALLEE, BYE_TO_CALLER
+from proxy.dialog.local_requests import RequestContent
+from proxy.dialog.states import DialogState, EndReason
+from proxy.features.b2bua.refer import refer_notify_content
+from proxy.features.b2bua.stored_transfer import StoredTransfer, transferee_party
+from proxy.features.media.anchoring import MediaAnchor, dialog_caller_tag
+from proxy.features.media.music_on_hold import start_music
+from proxy.features.topology_hiding.session_timers import store_session_timers as note_timers
+from proxy.features.uac.dialog_requests import OneShotCallback
+
+RESPONSE_WAIT_S: Final = 2.0  # wait for the response to the final NOTIFY, or to a BYE when parking
+SIPFRAG: Final = b"message/sipfrag;version=2.0"
+
+
+class TransferorDialog(StoredTransfer):
+    """Base class of `Transfer` that sends requests to the transferor and handles its hang-up."""
+
+    def notify_transferor(self, status: bytes, on_done: Callable[[], None] | None = None) -> None:
+        """Report the progress of the transfer to the transferor in a NOTIFY with the SIP `status`.
+
+        If the callback `on_done` is given, this is the final NOTIFY, and `on_done` runs after it.
+        """
+        taken: list[int] = []
+
+        def take(record: DialogRecord, plan: TransferState) -> bool:
+            leg = record.find_callee(plan.callee_tag)
+            is_news = (
+                not plan.final_notify_only
+                or on_done is not None
+                or plan.notified_status in (b"", status)
+            )
+            if leg is None or plan.suppress_notify or plan.transferor_left or not is_news:
+                return False
+            if plan.notified_status != status:
+                plan.notified_status, plan.notify_cseq = (
+                    status,
+                    allocate_cseq(leg, bool(plan.transferor_is_caller)),
+                )
+            taken[:] = [plan.notify_cseq, plan.refer_cseq]
+            return True
+
+        once = OneShotCallback(on_done)
+        if not self.update_stored_state(take):
+            once.on_final_status(0)
+            return
+        headers, body = refer_notify_content(taken[1], status, on_done is not None)
+        if on_done is not None:
+            self.worker.layer.timers.start(self.worker.now, RESPONSE_WAIT_S, once, 0)
+        self._send_to_transferor(
+            "NOTIFY", taken[0], once.on_final_status, RequestContent(headers, body, SIPFRAG)
+        )
+
+    def release_transferor_early(self) -> None:
+        """Send BYE to the transferor before the transfer's outcome is known."""
+        _, current_state = self.load_dialog_and_state()
+
+        def report(status: int) -> None:
+            _, transfer_state = self.load_dialog_and_state()
+            if (
+                current_state is not None
+                and transfer_state is not None
+                and transfer_state.refer == current_state.refer
+            ):
+                self.on_transferor_left()  # otherwise another transfer has started meanwhile
+
+        self._send_bye_to_transferor(report)
+
+    def _send_bye_to_transferor(self, on_status: Callable[[int], None]) -> bool:
+        """Send BYE to the transferor; return False if its leg is gone."""
+        taken: list[int] = []
+
+        def take(record: DialogRecord, plan: TransferState) -> bool:
+            leg, bit = (
+                record.find_callee(plan.callee_tag),
+                BYE_TO_CALLER if plan.transferor_is_caller else BYE_TO_CALLEE,
+            )
+            if leg is None:
+                return False
+            if not leg.flags & bit:
+                allocate_cseq(leg, bool(plan.transferor_is_caller))
+            leg.flags |= bit
+            taken[:] = [
+                leg.caller_generated_cseq if plan.transferor_is_caller else leg.generated_cseq
+            ]
+            return True
+
+        return self.update_stored_state(take) and self._send_to_transferor(
+            "BYE", taken[0], on_status, RequestContent()
+        )
+
+    def _send_to_transferor(
+        self, method: str, cseq: int, on_status: Callable[[int], None], content: RequestContent
+    ) -> bool:
+        """Send an in-dialog request to the transferor; return False if its leg is gone."""
+        _, transfer_state = self.load_dialog_and_state()
+        found = (
+            None
+            if transfer_state is None
+            else self.bridges.find_party(transfer_state.transferor_end(self.key))
+        )
+        if transfer_state is None or found is None:
+            return False
+        to = found.record, found.leg, bool(transfer_state.transferor_is_caller)
+        self.sender.send_in_dialog_request(*to, method, cseq, on_status, content)
+        return True
+
+    def on_transferor_left(self) -> None:
+        """Continue the transfer after the transferor's BYE, with music for the transferee."""
+        self.set_stored_state_fields(transferor_left=1)
+        dialog, transfer_state = self.load_dialog_and_state()
+        if dialog is None or transfer_state is None:
+            return
+        # the transferor's session timer ends
+        note_timers(self.worker, dialog, {bool(transfer_state.transferor_is_caller): None})
+        if (
+            transfer_state.step in (STEP_CALLING_TARGET, STEP_AWAITING_OFFER)
+            and not transfer_state.moh_uri
+        ):
+            self.control_relay_music(transferee_party(dialog, transfer_state), start_music)
+
+    def control_relay_music(
+        self, transferee: CallEnd, action: Callable[[MediaAnchor, Dialog, bytes], None]
+    ) -> None:
+        """Start or stop the music on hold that the media relay plays to the transferee.
+
+        `action` is the function that starts or stops it. Nothing happens if the call has no media
+        relay.
+        """
+        other, media = (
+            self.bridges.load_dialog(transferee.key),
+            self.worker.features.get(MediaAnchor),
+        )
+        if other is not None and media is not None:
+            action(
+                media, other, dialog_caller_tag(other) if transferee.is_caller else transferee.tag
+            )
+
+
+def mark_leg_ended(record: DialogRecord, tag: bytes, now_ms: int) -> bool:
+    """Mark a leg as ended so that it gets no BYE; return False if it does not exist."""
+    leg = record.find_callee(tag)
+    if leg is not None:
+        leg.state, leg.ended_at_ms = DialogState.DELETED, now_ms
+    return leg is not None
+
+
+def bye_end_reason(caller: bool) -> EndReason:
+    """Return the end reason for a hang-up by the caller (`caller` True) or the callee."""
+    return EndReason.DOWNSTREAM_BYE if caller else EndReason.UPSTREAM_BYE

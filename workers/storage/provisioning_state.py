@@ -1,0 +1,477 @@
+"""The replication state of the provisioned rows in one database: versions, scans and merges."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+import orjson
+from sqlalchemy import Connection, bindparam, delete, inspect, or_, select, text
+
+from proxy.errors import SipherdError
+from proxy.storage import schema
+from proxy.storage.provisioned import (
+    BUCKETS,
+    NODE_BITS,
+    ProvisionedRecordIndex,
+    ProvisionedRecordState,
+    bucket_id_range,
+    initial_record_version,
+    is_mass_deletion,
+    next_record_version,
+    record_bucket_index,
+    record_id_for_key,
+)
+from proxy.storage.row_messages import (
+    MESSAGE_BYTES,
+    ProvisionedRecord,
+    RowSyncResponse,
+    encoded_record_size,
+)
+from proxy.storage.statements import upsert_provisioned_state
+from workers.runtime.logs import Log
+from workers.storage.database import Database, SqlStatementRejected
+from workers.storage.provisioned_table import (
+    ROWS_PER_PAGE,
+    ProvisionedRow,
+    ProvisionedTable,
+    ScannedPage,
+    TableScanResult,
+)
+from workers.storage.row_writer import dialect_family, split_into_write_chunks
+
+# how long a deletion is remembered for nodes that are down
+TOMBSTONE_LIFETIME_MS: Final = 90 * 86_400_000
+# a mass deletion is replicated only after it has lasted this long
+MASS_DELETE_DELAY_MS: Final = 60_000
+RECORDS_PER_QUERY: Final = 128
+MAX_RECORD_BYTES: Final = 131_072  # per record, because its message must pass between processes
+UNKNOWN_RECORD: Final = ProvisionedRecordState(0, 0, 0)
+
+_UPDATE_TIMES_QUERY: Final = text(
+    "SELECT table_name, update_time, update_time > NOW() - INTERVAL 2 SECOND AS is_new"
+    " FROM information_schema.tables"
+    " WHERE table_schema = DATABASE() AND table_name IN :tables ORDER BY table_name"
+).bindparams(bindparam("tables", expanding=True))
+Keys = list[list[str]]
+ChangedKeys = dict[str, Keys]
+_state_table = schema.provisioned
+_state_columns = _state_table.c
+
+
+class ProvisioningSyncState:
+    """Replication of provisioned rows, such as users and gateways, for one local database.
+
+    It detects local changes, builds responses for peers and applies their records. Each record's
+    version and checksums are stored in a side table, in the same transaction as its rows. A
+    restored backup therefore has matching state, and a killed process resumes where it stopped.
+    """
+
+    def __init__(self, url: str, node: int, tables: Sequence[str], log: Log) -> None:
+        self.read_database = Database(url, log, reading=True)
+        self.write_database = Database(url, log)
+        self.node, self.log = node, log
+        self.known = ProvisionedRecordIndex(tables)
+        self.tables: dict[str, ProvisionedTable] = {}
+        self._never_scanned: set[str] = set()  # tables that have never been scanned
+        self._emptied_at: dict[str, int] = {}
+        # why a table (record ID 0) or a record is not replicated, by table name and record ID
+        self.errors: dict[tuple[str, int], str] = {}
+        self._last_scan_pages: dict[str, dict[int, ScannedPage]] = {}  # from the last scan
+        # records to recheck even if their pages are unchanged
+        self._record_ids_to_recheck: dict[str, set[int]] = {}
+        self._change_token: Any = None  # database-specific value that changes on every write
+        self._changes: ChangedKeys = {}  # changes not yet reported; kept across failures
+
+    # -- Replication state -------------------------------------------------------------------------
+
+    def load_replication_state(self, now_ms: int) -> None:
+        """Load the stored replication state from the database."""
+        self.write_database.run_in_transaction(lambda found: _prepare_state_table(found, now_ms))
+        after: int | None = -1
+        while after is not None:
+            after = self.read_database.run_in_transaction(
+                partial(self._load_state_page, after=after)
+            )
+        self._never_scanned = {name for name, states in self.known.tables.items() if not states}
+
+    def _load_state_page(self, connection: Connection, after: int) -> int | None:
+        query = select(
+            _state_columns.id,
+            _state_columns.table_name,
+            _state_columns.version,
+            _state_columns.told,
+            _state_columns.here,
+        )
+        query = (
+            query.where(_state_columns.id > after)
+            .order_by(_state_columns.id)
+            .limit(10 * ROWS_PER_PAGE)
+        )
+        rows = connection.execute(query).all()
+        for number, table, *state in rows:
+            if table in self.known.tables:
+                self.known.set_record_state(table, number, ProvisionedRecordState(*state))
+        return rows[-1].id if len(rows) == 10 * ROWS_PER_PAGE else None
+
+    def _store_states(
+        self,
+        connection: Connection,
+        states: Sequence[tuple[str, list[str], ProvisionedRecordState]],
+    ) -> None:
+        """Store the new version and checksums of the given records."""
+        rows = [
+            {
+                "id": record_id_for_key(table, key),
+                "table_name": table,
+                "row_key": orjson.dumps(key).decode(),
+            }
+            | state._asdict()
+            for table, key, state in states
+        ]
+        connection.execute(upsert_provisioned_state(dialect_family(connection.dialect)), rows)
+
+    # -- Local changes -----------------------------------------------------------------------------
+
+    def scan_for_changes(self, now_ms: int) -> dict[str, Keys]:
+        """Scan for local writes since the last scan. Return the changed keys by table."""
+        if (
+            not self.read_database.run_in_transaction(self._may_have_changed)
+            and not self._emptied_at
+        ):
+            return {}
+        # if this scan fails, the next one runs unconditionally
+        traces, self._change_token = self._change_token, None
+        for name in self.known.tables:
+            try:
+                self._scan_table(name, now_ms)
+            except (SqlStatementRejected, SipherdError) as error:
+                # otherwise every sync response would fail on this table
+                self.tables.pop(name, None)
+                self._log_not_replicated(name, 0, error)
+            else:
+                self.errors.pop((name, 0), None)
+        # changes may be newer than the token, and undoing them would then go unnoticed
+        if not self._changes:
+            self._change_token = traces
+        return self._pop_changes()
+
+    def _pop_changes(self) -> ChangedKeys:
+        changes, self._changes = self._changes, {}
+        return changes
+
+    def _may_have_changed(self, connection: Connection) -> bool:
+        """Return True if any table may have changed. This runs every second and must be cheap."""
+        traces = _read_change_token(connection, list(self.known.tables))
+        is_touched = bool(traces != self._change_token)
+        self._change_token = traces
+        return is_touched
+
+    def _scan_table(self, name: str, now_ms: int) -> None:
+        former, numbers = (
+            self._last_scan_pages.pop(name, {}),
+            self._record_ids_to_recheck.pop(name, set()),
+        )
+        if not former:
+            numbers.update(self.known.tables[name])
+        self.tables[name], (pages, seen) = self.read_database.run_in_transaction(
+            partial(_inspect_and_scan, name=name, previous_pages=former, ids_to_recheck=numbers)
+        )
+        changed = self.known.changed_record_ids(name, seen.record_ids, seen.checksums)
+        gone = {number for number in changed if number not in seen.checksums}
+        if self._is_deletion_deferred(
+            name, len(gone), sum(len(page.record_ids) for page in pages.values()), now_ms
+        ):
+            self._record_ids_to_recheck[name] = gone
+            changed = [number for number in changed if number in seen.checksums]
+        for chunk in split_into_write_chunks(changed):
+            keys = self._update_states(name, chunk, seen, now_ms)
+            self._changes.setdefault(name, []).extend(keys)
+        self._never_scanned.discard(name)
+        self._last_scan_pages[name] = pages  # stored last, so that a failed scan is repeated
+
+    def _is_deletion_deferred(
+        self, name: str, deleted_count: int, remaining_count: int, now_ms: int
+    ) -> bool:
+        """Return True if the deletion of many rows from a table must not be replicated yet.
+
+        Such a deletion is held back for a while because a re-import may follow. `deleted_count` is
+        the number of deleted records and `remaining_count` is the number that remain.
+        """
+        if not is_mass_deletion(deleted_count, remaining_count):
+            self._emptied_at.pop(name, None)
+            return False
+        if name not in self._emptied_at:
+            self.log.notice("many rows are gone", table=name, rows=deleted_count)
+        if now_ms < self._emptied_at.setdefault(name, now_ms) + MASS_DELETE_DELAY_MS:
+            return True
+        del self._emptied_at[name]
+        return False
+
+    def _update_states(
+        self, table: str, record_ids: Sequence[int], scan_result: TableScanResult, now_ms: int
+    ) -> Keys:
+        """Update the replication versions of records whose rows changed, and return their keys.
+
+        An unknown key is returned as []. If a record matches the state stored in the database, it
+        was not written locally: the database was restored from a backup.
+        """
+        query = select(
+            _state_columns.id,
+            _state_columns.row_key,
+            _state_columns.version,
+            _state_columns.told,
+            _state_columns.here,
+        )
+        stored_states = {
+            number: (orjson.loads(key), ProvisionedRecordState(*state))
+            for number, key, *state in self.read_database.fetch_rows(
+                query.where(_state_columns.id.in_(record_ids))
+            )
+        }
+        keys: Keys = []
+        written: list[tuple[list[str], int, int]] = []
+        restored: dict[int, ProvisionedRecordState] = {}
+        for number in record_ids:
+            key, state = stored_states.get(number, ([], UNKNOWN_RECORD))
+            key, here = (
+                scan_result.keys_by_record_id.get(number, key),
+                scan_result.checksums.get(number, 0),
+            )
+            keys.append(key)
+            if key and here != state.here:
+                written.append((key, number, here))
+            else:
+                restored[number] = state
+        if written:
+            self._record_local_changes(table, written, now_ms)
+        for number, state in restored.items():
+            self.known.set_record_state(table, number, state)
+        return keys
+
+    def _record_local_changes(
+        self, table: str, changed_records: Sequence[tuple[list[str], int, int]], now_ms: int
+    ) -> None:
+        """Assign new versions to records that were changed locally, and store them."""
+        states = self.known.tables[table]
+        new_states = []
+        for key, number, checksum in changed_records:
+            version = initial_record_version(self.node)
+            if table not in self._never_scanned:
+                previous = states.get(number)
+                version = next_record_version(
+                    now_ms, self.node, previous.version if previous else 0
+                )
+            new_states.append((table, key, ProvisionedRecordState(version, checksum, checksum)))
+        self.write_database.run_in_transaction(
+            lambda connection: self._store_states(connection, new_states)
+        )
+        for (_, number, _), (_, _, state) in zip(changed_records, new_states, strict=True):
+            self.known.set_record_state(table, number, state)
+
+    # -- Synchronization with peers ----------------------------------------------------------------
+
+    def build_sync_response(
+        self, first_bucket: int, peer_checksums: Sequence[int]
+    ) -> RowSyncResponse:
+        """Build the response to a peer's request to synchronize provisioned rows.
+
+        It holds as many records as fit, from the hash buckets whose checksums differ from the
+        peer's.
+        """
+        records: list[ProvisionedRecord] = []
+        size = 0
+        # records in an average bucket
+        full = 1 + sum(map(len, self.known.tables.values())) // BUCKETS
+        at_once = min(max(RECORDS_PER_QUERY // full, 1), RECORDS_PER_QUERY // 2)
+        for chunk in split_into_write_chunks(
+            list(self.known.differing_buckets(peer_checksums, first_bucket)), at_once
+        ):
+            found = self.read_database.run_in_transaction(
+                partial(self._read_buckets, buckets=chunk)
+            )
+            for bucket in sorted(found):
+                if size >= MESSAGE_BYTES:
+                    return self._make_response(records, bucket)
+                for record in found[bucket]:
+                    if (length := encoded_record_size(record)) > MAX_RECORD_BYTES:
+                        reason = f"the rows of {record.key} are too large to replicate"
+                        self._log_not_replicated(
+                            record.table, record_id_for_key(record.table, record.key), reason
+                        )
+                        continue
+                    size += length
+                    records.append(record)
+        return self._make_response(records, 0)
+
+    def _make_response(self, records: list[ProvisionedRecord], next_bucket: int) -> RowSyncResponse:
+        columns = {item: self.tables[item].columns for item in {r.table for r in records}}
+        return RowSyncResponse(columns, records, next_bucket)
+
+    def _read_buckets(
+        self, connection: Connection, buckets: Sequence[int]
+    ) -> dict[int, list[ProvisionedRecord]]:
+        """Read the provisioned records of these checksum buckets, to send them to a peer.
+
+        Records that have changed since the last scan are skipped.
+        """
+        inside = or_(*(_state_columns.id.between(*bucket_id_range(bucket)) for bucket in buckets))
+        query = select(_state_columns.table_name, _state_columns.row_key).where(inside)
+        keys: dict[str, Keys] = defaultdict(list)
+        for name, key in connection.execute(query):
+            if name in self.tables:
+                keys[name].append(orjson.loads(key))
+        found: dict[int, list[ProvisionedRecord]] = defaultdict(list)
+        for name, table_keys in keys.items():
+            table = self.tables[name]
+            rows = table.fetch_records(connection, table_keys)
+            for key in table_keys:
+                number = record_id_for_key(name, key)
+                state = self.known.tables[name].get(number)
+                record_rows = rows.get(number, [])
+                if state is not None and state.here == table.record_checksum(record_rows):
+                    values = [list(row.values) for row in record_rows]
+                    record = ProvisionedRecord(name, key, state.version, state.told, values)
+                    found[record_bucket_index(number)].append(record)
+        return found
+
+    def apply_sync_response(self, response: RowSyncResponse) -> dict[str, Keys]:
+        """Write the provisioned records from a peer to the local database if they are newer.
+
+        Return the keys of the changed records by table.
+        """
+        records_by_table: dict[str, list[ProvisionedRecord]] = defaultdict(list)
+        for record in response.records:
+            number = record_id_for_key(record.table, record.key)
+            if record.table in self.tables and self.known.needs_update(
+                record.table, number, record.version, record.checksum
+            ):
+                records_by_table[record.table].append(record)
+        for name, records in records_by_table.items():
+            for chunk in split_into_write_chunks(records, ROWS_PER_PAGE // 2):
+                self._apply_records(self.tables[name], response.columns[name], chunk)
+        return self._pop_changes()
+
+    def _apply_records(
+        self, table: ProvisionedTable, columns: list[str], records: Sequence[ProvisionedRecord]
+    ) -> None:
+        """Write a peer's records in one transaction, or one by one if that is rejected."""
+        try:
+            states = self.write_database.run_in_transaction(
+                lambda connection: self._write_records(connection, table, columns, records)
+            )
+        except SqlStatementRejected as error:
+            if len(records) > 1:
+                for record in records:
+                    self._apply_records(table, columns, [record])
+            else:
+                self._log_not_replicated(
+                    table.name, record_id_for_key(table.name, records[0].key), error
+                )
+            return
+        for _, key, state in states:
+            number = record_id_for_key(table.name, key)
+            self.known.set_record_state(table.name, number, state)
+            self.errors.pop((table.name, number), None)
+            self._changes.setdefault(table.name, []).append(key)
+            # If this write is undone before the next scan, pages and checksums would look
+            # unchanged.
+            self._record_ids_to_recheck.setdefault(table.name, set()).add(number)
+            self._change_token = None
+
+    def _write_records(
+        self,
+        connection: Connection,
+        table: ProvisionedTable,
+        columns: list[str],
+        records: Sequence[ProvisionedRecord],
+    ) -> list[tuple[str, list[str], ProvisionedRecordState]]:
+        keys = [record.key for record in records]
+        local_rows = table.fetch_records(connection, keys)
+        pairs: list[tuple[list[ProvisionedRow], list[list[Any]]]] = []
+        taken = []
+        for record in records:
+            number = record_id_for_key(table.name, record.key)
+            rows, state = local_rows.get(number, []), self.known.tables[table.name].get(number)
+            # otherwise it was just changed locally
+            if table.record_checksum(rows) == (state.here if state else 0):
+                pairs.append((rows, record.rows))
+                taken.append(record)
+        table.replace_records(connection, columns, pairs)
+        # Read the rows back, because the database may truncate text or run triggers.
+        stored = table.fetch_records(connection, keys)
+        notes = []
+        for record in taken:
+            sum_here = table.record_checksum(
+                stored.get(record_id_for_key(table.name, record.key), [])
+            )
+            notes.append(
+                (
+                    table.name,
+                    record.key,
+                    ProvisionedRecordState(record.version, record.checksum, sum_here),
+                )
+            )
+        if notes:
+            self._store_states(connection, notes)
+        return notes
+
+    def _log_not_replicated(self, table: str, record_id: int, reason: object) -> None:
+        """Log a table or record that cannot be replicated, once only."""
+        if (table, record_id) not in self.errors:
+            self.errors[table, record_id] = f"table {table}: {reason}"
+            self.log.error("row not replicated", table=table, reason=reason)
+
+    def clear_record_errors(self) -> None:
+        """Discard the errors of single records, because a peer has exactly the same records."""
+        self.errors = {key: reason for key, reason in self.errors.items() if not key[1]}
+
+    def close(self) -> None:
+        """Close the database connections."""
+        self.read_database.close()
+        self.write_database.close()
+
+
+def _inspect_and_scan(
+    connection: Connection,
+    name: str,
+    previous_pages: dict[int, ScannedPage],
+    ids_to_recheck: set[int],
+) -> tuple[ProvisionedTable, tuple[dict[int, ScannedPage], TableScanResult]]:
+    table = ProvisionedTable(connection, name)
+    return table, table.scan_for_changed_records(connection, previous_pages, ids_to_recheck)
+
+
+def _read_change_token(connection: Connection, tables: list[str]) -> Any:
+    """Return a value that changes whenever one of the tables is written to."""
+    if connection.dialect.name == "sqlite":
+        # data_version is comparable only within one connection.
+        driver = connection.connection.driver_connection
+        return driver, connection.exec_driver_sql("PRAGMA data_version").scalar()
+    if getattr(connection.dialect, "is_mariadb", False):
+        # update_time has one-second resolution, so a recent value may hide further writes.
+        rows = connection.execute(_UPDATE_TIMES_QUERY, {"tables": tables}).all()
+        return rows if not any(row.is_new for row in rows) else time.monotonic()
+    if dialect_family(connection.dialect) == "postgresql":
+        existing = inspect(connection).get_table_names()
+        sums = [
+            f"SELECT '{name}', sum(hashtextextended(row::text, 0)) FROM \"{name}\" AS row"
+            for name in tables
+            if name in existing
+        ]
+        return connection.exec_driver_sql(" UNION ALL ".join(sums)).all() if sums else []
+    names = ", ".join(f"`{name}`" for name in tables)
+    return connection.exec_driver_sql(f"CHECKSUM TABLE {names}").all()
+
+
+def _prepare_state_table(connection: Connection, now_ms: int) -> None:
+    """Create the replication state table if it is missing, and purge old deletions."""
+    if not inspect(connection).has_table(_state_table.name):
+        _state_table.create(connection)
+    forgotten = max(now_ms - TOMBSTONE_LIFETIME_MS, 0) << NODE_BITS
+    connection.execute(
+        delete(_state_table).where(_state_columns.told == 0, _state_columns.version < forgotten)
+    )
