@@ -40,6 +40,7 @@ if not cython.compiled:
 
 CALLER_PARAM = b";caller="
 CALLEE_PARAM = b";callee="
+CALLEE_CONTACT_PARAM = b";callee-contact="
 COOKIE_PARAM = b";k="
 MAC_BYTES = 16
 TRANSPORT_PARAMS = re.compile(rb";(?:transport|flow)=[^;@]*(?=;|$)", re.IGNORECASE)
@@ -117,6 +118,15 @@ def callee_token_edits(
     if at < 0 or token in value:
         return ()
     return ((index, value[:at] + token + value[at:]),)
+
+
+def callee_contact_token(signer: Signer, message: Message, contact: bytes, host: bytes) -> bytes:
+    """Return the Record-Route parameter which proves that `host` has answered with a Contact.
+
+    `message` is that 2xx, or a later request of the caller. Only the Contact's user is signed.
+    """
+    signed = b"%b%b %b" % (CALLEE_CONTACT_PARAM, parse_uri(contact).user, host)
+    return CALLEE_CONTACT_PARAM + signer.route_cookie(message.call_id, message.from_tag, signed)
 
 
 def contact_with_address(contact: bytes, real_address: bytes) -> bytes:

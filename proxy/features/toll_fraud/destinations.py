@@ -19,6 +19,7 @@ from proxy.constants import SIP_PORT
 from proxy.core.context import WorkerContext
 from proxy.core.next_hop.locate import literal_address
 from proxy.core.relay import Relay
+from proxy.core.signing.flow_token import callee_contact_token
 from proxy.dialog.decoded import DialogRecord, Leg
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.layout import (
@@ -269,8 +270,16 @@ def _dialog_may_reach(relay: Relay, target: Target, address: Address) -> bool:
     ):
         return True  # that node checks the next hop
     if is_dialog_record_missing(relay):
-        return method != "REFER" and not _dials_new_number(target.uri, b"", b"")
+        return method != "REFER" and not _dials_unproven_number(relay, target.uri, address)
     return _has_party_token(relay)
+
+
+def _dials_unproven_number(relay: Relay, request_uri: bytes, address: Address) -> bool:
+    """Return True if a Request-URI has a number, and the Route does not show it as the callee's."""
+    if not _dials_new_number(request_uri, b"", b""):
+        return False
+    token = callee_contact_token(relay.worker.signer, relay.message, request_uri, address.host)
+    return not (relay.from_caller and contains_text(relay.tokens, token))
 
 
 def _reinvite_dials_new_number(dialog: Dialog, request_uri: bytes) -> bool:
@@ -310,7 +319,9 @@ def is_dialling_protected(relay: Relay, target: Target) -> bool:
     address = address_in_uri(hop)
     if address is None:
         return _names_gateway(worker, hop) and _dials_new_number(target.uri, b"", b"")
-    return is_protected_address(worker, address) and _dials_new_number(target.uri, b"", b"")
+    return is_protected_address(worker, address) and _dials_unproven_number(
+        relay, target.uri, address
+    )
 
 
 def _party_may_reach(
