@@ -6,14 +6,19 @@ import sys
 import time
 from contextlib import ExitStack
 from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
 from loadtests.comparison.deployment import Deployment, Services, SipherdDeployment
-from loadtests.comparison.rounds import LoadFailed, count_failures, require_success
-from loadtests.comparison.rows import ROWS
-from loadtests.nodes.servers import Sipherd, wait_for
+from loadtests.comparison.rounds import count_failures, require_success
+from loadtests.comparison.rows import E164_PREFIX, ROWS
+from loadtests.nodes.servers import DOMAIN
+from loadtests.nodes.setups.settings import SUBSCRIBER_PREFIX
+from proxy.shm.history import EventKind, History, HistoryEvent
+from workers.tables.runtime_dir import HISTORY_FILE
+from workers.timekeeper.history import HISTORY_BYTES_PER_PHONE
 
 TRIAL_ROUNDS: Final = 4  # a trial lasts as long as this many rounds, to include deferred work
 MAX_TRIALS: Final = 7
@@ -21,7 +26,6 @@ RATE_STEP_FACTOR: Final = 1.25  # between trials, until one rate has been sustai
 RATE_RESOLUTION_FACTOR: Final = 1.07  # the search ends when those two rates are this close
 MAX_RETRANSMITTED_SHARE: Final = 0.001  # share of calls
 CALL_DURATION_S: Final = 0.1  # from ACK to BYE
-MAX_HISTORY_FILL_S: Final = 600
 FULL_TABLES_GOAL: Final = 1.1  # the cost must not grow; rounds differ by about this much
 
 
@@ -84,23 +88,27 @@ def start_with_full_tables(phones: int, folder: Path, cleanup: ExitStack) -> Dep
     row = replace(ROWS["provider-carrier"], feature="lcr", phones=phones)
     deployment = SipherdDeployment(row, Services(row, folder, cleanup), folder / str(phones))
     deployment.title = f"{phones:,} phones"
+    _write_full_history(deployment.folder / "var" / HISTORY_FILE, phones)
     deployment.start(cleanup)
     require_success(deployment, deployment.run_load(0, "-L", "-u", phones // 2))
-    _fill_history(deployment)
     return deployment
 
 
-def _fill_history(deployment: Deployment) -> None:
-    """Make calls until the history overwrites its oldest events."""
-    node = deployment.nodes[0]
-    assert isinstance(node, Sipherd)
+def _write_full_history(path: Path, phones: int) -> None:
+    """Write a history of answered calls that has begun to overwrite its oldest events.
 
-    def oldest_event_time() -> object:
-        return node.ctl("history", about="nobody", count=1)["begins"]
-
-    first = wait_for(oldest_event_time)
-    deadline = time.monotonic() + MAX_HISTORY_FILL_S
-    while oldest_event_time() == first:
-        require_success(deployment, deployment.run_load(2))
-        if time.monotonic() > deadline:
-            raise LoadFailed(f"the history of {deployment.title} does not fill up")
+    Real calls would take minutes to fill it.
+    """
+    path.parent.mkdir()
+    history = History.create(str(path), HISTORY_BYTES_PER_PHONE * phones)
+    ring, now_ms = history.ring, time.time_ns() // 1_000_000
+    first = 0
+    for number in count():
+        caller = f"{SUBSCRIBER_PREFIX}{number % phones}@{DOMAIN}".encode()
+        callee = f"{E164_PREFIX}{number % phones}@{DOMAIN}".encode()
+        parties = (caller, callee, b"127.0.0.1:5060", b"earlier-%d" % number)
+        history.add(HistoryEvent(EventKind.CALL, now_ms, *parties, gateways=b"gw1", code=200))
+        first = first or ring.oldest_position()
+        if not ring.has_event(first):
+            break
+    history.close()

@@ -105,7 +105,7 @@ class Comparison:
     def _measure_full_tables(self, folder: Path, cleanup: ExitStack) -> Future[Result]:
         sizes = (self.args.phones, self.args.phones // 10)
         deployments = [capacity.start_with_full_tables(size, folder, cleanup) for size in sizes]
-        time.sleep(SipherdDeployment.deferred_s)  # for the calls that have filled the history
+        time.sleep(SipherdDeployment.deferred_s)  # for the transactions of the established calls
         title = "Provider: call by least-cost routing, full tables"
         return self._run_rounds(deployments, title, capacity.FULL_TABLES_GOAL, cleanup)
 
