@@ -22,7 +22,11 @@ from proxy.core.next_hop.route_names import pop_cached_local_routes
 from proxy.core.privacy import identity_removal_edits, is_trusted
 from proxy.core.proxy_request import ProxyRequest, make_request
 from proxy.core.relay import Relay
-from proxy.core.signing.flow_token import callee_token_edits, contact_with_address
+from proxy.core.signing.flow_token import (
+    callee_contact_token,
+    callee_token_edits,
+    contact_with_address,
+)
 from proxy.core.targets import check_destination_allowed, reachable_targets, target_for_request_uri
 from proxy.dialog.nat import real_address_for_contact
 from proxy.dialog.route_set import remote_target
@@ -138,6 +142,8 @@ def _forward_stateless_response(
     if calls is not None:
         calls.on_stateless_response(message, source, listener)
         get_topology_filter(worker).on_stateless_response(message)
+        if 200 <= message.status < 300 and calls.may_miss_calls() and is_trusted(worker, source):
+            message = _with_callee_contact_token(worker, message, source, listener)
     edits = _responder_nat_edits(worker, message, source, listener) + identity_removal_edits(
         worker, message, address
     )
@@ -146,6 +152,23 @@ def _forward_stateless_response(
     worker.layer.send_stateless(datagram, address, out_listener)
     worker.counters.add(STATELESS_RESPONSES, 1)
     worker.counters.add(FWD_REPLIES, 1)
+
+
+def _with_callee_contact_token(
+    worker: WorkerContext, answer: Message, source: Address, listener: int
+) -> Message:
+    """Sign a gateway's Contact into our Record-Route, because no node may have it in a record.
+
+    Toll fraud protection then admits the caller's re-INVITEs to that Contact.
+    """
+    data, contact = answer.data, remote_target(answer)
+    ours = data.find(worker.identity.routes[listener], 0, answer.body_start)
+    at = -1 if ours < 0 else data.find(b";k=", ours, data.find(b">", ours))
+    if at < 0 or not contact or answer.cseq_method != "INVITE":
+        return answer
+    return parse(
+        data[:at] + callee_contact_token(worker.signer, answer, contact, source.host) + data[at:]
+    )
 
 
 def _is_forwardable_status(response: Message) -> bool:

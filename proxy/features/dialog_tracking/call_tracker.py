@@ -237,6 +237,8 @@ class CallTracker(DialogObserver):
             found = self.tracker.match_dialog(relay.message, relay.did)
             if found is None and relay.did:
                 found = recover_unreplicated_dialog(self.tracker, relay)
+            elif found is not None and found.encoded_record[AT_STATE] < STATE_ANSWERED:
+                infer_missed_answer(found, relay.message.method)
             relay.dialog = found
         return relay.dialog
 
@@ -250,8 +252,6 @@ class CallTracker(DialogObserver):
         if relay.hiding is not None and relay.hiding.is_b2bua:
             reply_locally_if_needed(relay, dialog)
         method = relay.message.method
-        if dialog.encoded_record[AT_STATE] < STATE_ANSWERED and self.may_miss_calls():
-            infer_missed_answer(dialog, method)
         if method == "NOTIFY" and dialog.callee_leg_offset >= 0:
             restore_refer_event_id(relay, dialog)
         if (

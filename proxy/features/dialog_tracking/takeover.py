@@ -236,17 +236,18 @@ class CallTakeover:
             self.peer_resync_deadline, self.rescan_at = 0.0, now
 
     def _apply_peer_observations(self) -> None:
-        """Apply the stored ACKs and failures of this worker's calls, before any timeout can fire.
+        """Apply the stored observations of this worker's calls, before any timeout can fire.
 
-        The timekeeper applies and removes all observations, but only some seconds later.
+        That also frees the limits of ended calls. The timekeeper applies and removes all
+        observations, but only some seconds later.
         """
         batches = iter_batches(self.store.table.scan, SCAN_BATCH_ROWS)
-        for row in [row for rows in batches for row in rows if is_observation(row[1])]:
-            seen = read_observation(*row)
-            if seen is None or seen.event == DialogEvent.BYE:
-                continue
-            if self.handles_call(hash_call_id(seen.call_id)):
-                apply_observation(self.store, seen)
+        stored = [
+            read_observation(*row) for rows in batches for row in rows if is_observation(row[1])
+        ]
+        for each in sorted(filter(None, stored), key=lambda each: each.event == DialogEvent.BYE):
+            if self.handles_call(hash_call_id(each.call_id)):
+                apply_observation(self.store, each)
 
     def resume_orphaned_calls(self) -> None:
         """Take over this node's unanswered calls that no worker handles."""

@@ -138,7 +138,7 @@ def infer_missed_answer(dialog: Dialog, method: str) -> None:
     The 2xx has then passed an unreachable peer, which later supplies its time.
     """
     store = dialog.store
-    if method not in ("INVITE", "REFER") or dialog.callee_leg_offset < 0:
+    if method not in ("INVITE", "REFER") or store.peer_state() == PEERS_IN_SYNC:
         return
 
     def answer(record: bytes) -> bytes | None:

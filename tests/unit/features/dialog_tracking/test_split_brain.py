@@ -19,7 +19,7 @@ from proxy.features.dialog_tracking.setup_state import (
 )
 from proxy.features.uac.dialog_requests import InDialogSender
 from proxy.shm.cluster_page import PEERS_AWAITED, PEERS_CUT_OFF, PEERS_IN_SYNC
-from tests.support.features.gateway_calls import challenge, requests, responses
+from tests.support.features.gateway_calls import calls_on, challenge, requests, responses
 from tests.support.features.takeover_node import (
     BOB,
     NORTH,
@@ -318,6 +318,30 @@ def test_unknown_cancel_gets_481_if_no_peer_is_missing(node: Node) -> None:
     assert summary(node.hang_up()) == ["481"]
 
 
+@pytest.mark.parametrize(
+    ("contact", "expected"),
+    [(f"+4989@{NORTH}", [f"INVITE {NORTH}"]), (f"+4900@{NORTH}", []), (f"+4989@{SOUTH}", [])],
+)
+def test_route_admits_a_hold_only_to_the_contact_that_answered(node: Node, contact, expected):
+    invite = node.dial("+4930")
+    forget_call(node)
+    (answer,) = responses(node.answer(invite, 200, headers={"Contact": f"<sip:+4989@{NORTH}>"}))
+    changed = answer.data.replace(f"+4989@{NORTH}".encode(), contact.encode())
+    assert (
+        summary(node.follow_up(Sent(0, changed, answer.to, answer.listener), "INVITE")) == expected
+    )
+
+
+def test_bye_that_preceded_the_record_frees_the_channel_at_the_sync(node: Node) -> None:
+    _, answer, record = answer_through_peer(node)
+    node.tick()
+    node.answer(requests(node.follow_up(answer, "BYE"), "BYE")[0], 200)
+    node.takeover.store.commit_record(node.key, 0, record)
+    node.cluster.set_peer_state(PEERS_IN_SYNC)
+    node.tick()
+    assert (node.dialog.is_live, calls_on(node, "north")) == (False, 0)
+
+
 def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: Node) -> None:
     (invite,) = requests(node.answer(node.dial("+4930"), 407, headers=challenge()))
     record = forget_call(node)
@@ -325,7 +349,6 @@ def test_callee_of_a_2xx_that_preceded_the_record_can_be_held_and_pinged(node: N
     node.follow_up(answer, "ACK")
     node.takeover.store.commit_record(node.key, 0, record)
     node.cluster.set_peer_state(PEERS_IN_SYNC)
-    assert node.follow_up(answer, "INVITE") == []
     DialogSweep(node.takeover.calls.tracker).process_due_dialogs()
     InDialogSender(node.world.worker, node.takeover.calls.tracker).probe_dialog(node.key)
     (ping,) = requests(node.advance(0), "OPTIONS")
