@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import time
-from contextlib import suppress
 from typing import Final
 
 from proxy.cluster.destinations import GatewayStateStore
@@ -29,6 +28,7 @@ from workers.settings.value_types import parse_endpoint
 from workers.udp.resolver import SocketWatcher
 
 MAX_RESPONSES_PER_READ: Final = 64  # maximum responses read in one go
+RECEIVE_BUFFER_BYTES: Final = 1 << 20  # the kernel caps it at net.core.rmem_max
 
 
 class MediaRelaySockets:
@@ -38,19 +38,22 @@ class MediaRelaySockets:
         self._watch_socket = watch
         self._by_relay_address: dict[str, socket.socket] = {}
         self.by_descriptor: dict[int, socket.socket] = {}
+        self._buffer = bytearray(DATAGRAM_BYTES)
 
     def send(self, relay_address: str, datagram: bytes) -> None:
         """Send a datagram to a media relay; errors are ignored because it is retransmitted."""
-        # an address in another node's dialog record may be invalid
-        with suppress(OSError, ValueError):
+        try:
             opened = self._by_relay_address.get(relay_address) or self._open_socket(relay_address)
             opened.send(datagram)
+        except (OSError, ValueError):  # an address in another node's dialog record may be invalid
+            pass
 
     def _open_socket(self, relay_address: str) -> socket.socket:
         where = parse_endpoint(relay_address, NG_PORT)
         family = socket.AF_INET6 if ":" in where.host else socket.AF_INET
         opened = socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
         try:
+            opened.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, RECEIVE_BUFFER_BYTES)
             opened.connect((where.host, where.port))
         except OSError:
             opened.close()
@@ -61,16 +64,17 @@ class MediaRelaySockets:
 
     def receive(self, fd: int, media: MediaAnchor, core: ProxyCore) -> None:
         """Read and process a media relay's responses; an exception affects only that response."""
+        client, p = media.relay_client, self._buffer
         for _ in range(MAX_RESPONSES_PER_READ):
             try:
-                datagram = self.by_descriptor[fd].recv(DATAGRAM_BYTES)
+                size = self.by_descriptor[fd].recv_into(self._buffer)
             except OSError:  # nothing more to read, or the relay is unreachable
                 return
             try:
-                media.engines.on_datagram(datagram)
+                client.on_datagram(bytes(p[:size]))
             except Exception as error:  # noqa: BLE001 - as for any datagram
                 core.log_internal_error(error)
-            if not media.engines.pending:  # saves the call that would find nothing
+            if not client.pending:  # saves the call that would find nothing
                 return
 
 

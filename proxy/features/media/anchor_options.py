@@ -36,15 +36,15 @@ def anchor_request_media(
             raise ValueError(
                 f"a media profile must be one of {', '.join(MEDIA_PROFILES)}, not {profile!r}"
             )
-    names = " ".join(networks or ())
+    names = " ".join(networks) if networks else ""
     if networks is not None and len(names.split()) != 2:
         raise ValueError("networks must be two interface names: the caller's and the callee's")
-    if isinstance(codecs, str) or not all(map(CODEC_NAME_PATTERN.fullmatch, codecs)):
+    if isinstance(codecs, str) or (codecs and not all(map(CODEC_NAME_PATTERN.fullmatch, codecs))):
         raise ValueError('codecs must be a sequence of names such as ("PCMA", "PCMU")')
     if request.context is not None:
         raise RuntimeError("anchor_media() must be called before the first relay()")
     media = request.worker.features.get(MediaAnchor)
-    if media is None or relay_set not in media.engines.sets or request.method != "INVITE":
+    if media is None or relay_set not in media.relay_client.sets or request.method != "INVITE":
         return False
     if request.in_dialog or not track_call(request):
         return False
@@ -52,7 +52,7 @@ def anchor_request_media(
     if dialog is None:  # a spiral: the call is tracked on its first pass
         return False
     session = MediaSession()
-    session.group = str(relay_set or "")
+    session.group = str(relay_set) if relay_set else ""
     session.caller, session.callee = caller_profile, callee_profile
     session.networks, session.codecs = names, " ".join(codecs)
     session.records = "yes" if record else ""

@@ -5,9 +5,11 @@ from proxy.dialog.fields cimport copy_with_extension, read_extension
 from proxy.dialog.tracker cimport DialogTracker
 from proxy.features.media.relays cimport MediaRelayClient
 from proxy.features.media.session cimport MediaSession, decode_media_session, sender_receiver_tags
+from proxy.gateways.choice cimport GatewaySelector
 from proxy.shm.packed cimport get_u32, get_u64, mutable_copy, put_u32
 from proxy.sip.address cimport Address
 from proxy.sip.message cimport Message
+from proxy.sip.sdp cimport extract_sdp, with_sdp
 
 cdef int AT_ANSWERED, AT_FLAGS
 cdef unsigned int CDR_STARTED, MEDIA
@@ -17,7 +19,7 @@ cpdef bint is_media_anchored(Dialog dialog) except -1
 @cython.final
 cdef class MediaAnchor:
     cdef readonly WorkerContext worker
-    cdef readonly MediaRelayClient engines
+    cdef readonly MediaRelayClient relay_client
     cdef readonly set pending_deletes, playback_failed
     cdef public str music
     cpdef bint anchor_call(self, Dialog dialog, MediaSession session) except -1
@@ -40,20 +42,22 @@ cdef class SdpRewrite:
     cdef MediaAnchor anchoring
     cdef Dialog dialog
     cdef Message message
-    cdef bytes sdp, branch
-    cdef object callback, selection
+    cdef bytes sdp, branch, stored_session
+    cdef MediaSession session
+    cdef GatewaySelector selection
+    cdef object callback
     cdef Address receiver
     cdef bint no_endpoint_learning, modifies_session
     cdef str engine
     cdef int attempts
-    @cython.locals(engines=MediaRelayClient, is_offer=bint)
+    @cython.locals(relay_client=MediaRelayClient, is_offer=bint)
     cdef send_sdp_to_relay(self, MediaSession session)
     cdef bint _select_next_relay(self, MediaSession session) except -1
     cdef _assign_relay(self, str relay_name, MediaSession session)
     cdef send_command(self, MediaSession session)
-    @cython.locals(by=bytes, to=bytes, caller=bytes, name=bytes, asked=dict)
+    @cython.locals(by=bytes, to=bytes, caller=bytes, name=bytes, command=dict)
     cdef dict _build_command(self, MediaSession session)
-    @cython.locals(current=Dialog, session=MediaSession, sent=bytes)
+    @cython.locals(current=Dialog, session=MediaSession, sent=bytes, stored=bytes)
     cpdef _on_relay_response(self, dict ng_response)
     cdef bint _retry_or_fail_over(self, MediaSession session, dict ng_response) except -1
     cdef _store_result(self, MediaSession session, dict ng_response, bytes sent)

@@ -63,7 +63,7 @@ class MediaAnchor:
 
     def __init__(self, worker: WorkerContext, relay_client: MediaRelayClient) -> None:
         self.worker = worker
-        self.engines = relay_client
+        self.relay_client = relay_client
         self.pending_deletes: set[bytes] = set()  # calls with a pending `delete` command
         self.music = ""  # path of the music-on-hold file on the relay hosts
         self.playback_failed: set[str] = set()  # relays whose playback failure has been logged
@@ -91,8 +91,7 @@ class MediaAnchor:
 
         `callback` receives the rewritten message, possibly before this method returns. `receiver`
         is the message's destination, and `branch` the Via branch of a per-branch offer. With
-        `no_endpoint_learning`, the relay uses the SDP's address and does not learn another from
-        incoming RTP.
+        `is_exact`, the relay uses the SDP's address and does not learn another from incoming RTP.
         """
         text = extract_sdp(message)
         if not text and (message.method != "INVITE" or 0 < message.status < 200):
@@ -128,7 +127,7 @@ class MediaAnchor:
             side = session.sides.get(by)
             if side is not None and session.offerer == to and session.answerer != by:
                 name = relay_call_id(dialog, session.number)
-                self.engines.send_command(
+                self.relay_client.send_command(
                     session.engine, _answer_command(name, to, by, side.received), ignore_response
                 )
                 session.answerer = by
@@ -156,27 +155,29 @@ class MediaAnchor:
         session.sides[by].received = before
         name = relay_call_id(current, session.number)
         if session.former:
-            self.engines.deferred_deletes.append((session.engine, name))
+            self.relay_client.deferred_deletes.append((session.engine, name))
             session.revert_to_previous_relay()
         else:
             answer = _answer_command(name, by, to, session.sides[to].received)
             then_answer = partial(self._replay_answer, session.engine, answer)
             offer = _offer_command(name, by, to, before)
-            self.engines.send_command(session.engine, offer, then_answer)
+            self.relay_client.send_command(session.engine, offer, then_answer)
         _store_media_session(current, session)
 
     def _replay_answer(
         self, relay_name: str, command: dict[str, BencodeValue], _response: NgResponse | None
     ) -> None:
-        self.engines.send_command(relay_name, command, ignore_response)
+        self.relay_client.send_command(relay_name, command, ignore_response)
 
     def release_old_session(self, dialog: Dialog, relay_name: str, session_id: bytes) -> None:
         """Delete a call's session on its previous media relay after the call has moved."""
         done = partial(self._on_old_session_deleted, dialog, relay_name, session_id)
-        if self.engines.is_relay_down(relay_name):
+        if self.relay_client.is_relay_down(relay_name):
             done(None)
         else:
-            self.engines.delete_session(relay_name, session_id, done, dialog_caller_tag(dialog))
+            self.relay_client.delete_session(
+                relay_name, session_id, done, dialog_caller_tag(dialog)
+            )
 
     def _on_old_session_deleted(
         self, dialog: Dialog, relay_name: str, session_id: bytes, ng_response: NgResponse | None
@@ -187,7 +188,7 @@ class MediaAnchor:
         """
         current = self.reopen_dialog(dialog)
         if ng_response is None:
-            self.engines.deferred_deletes.append((relay_name, session_id))
+            self.relay_client.deferred_deletes.append((relay_name, session_id))
         elif current is not None:
             found = parse_relay_quality(ng_response, dialog_caller_tag(current))
             current.edit_encoded(partial(copy_with_relay_quality, found))
@@ -198,10 +199,10 @@ class MediaAnchor:
         name = relay_call_id(dialog, session.number)
         if not session.engine:
             self.on_session_deleted(dialog, name, session.recording, {})
-        elif name not in self.pending_deletes and not self.engines.is_relay_down(session.engine):
+        elif not (name in self.pending_deletes or self.relay_client.is_relay_down(session.engine)):
             self.pending_deletes.add(name)
             done = partial(self.on_session_deleted, dialog, name, session.recording)
-            self.engines.delete_session(session.engine, name, done, dialog_caller_tag(dialog))
+            self.relay_client.delete_session(session.engine, name, done, dialog_caller_tag(dialog))
             if session.former:
                 session.revert_to_previous_relay()
                 self.release_old_session(
@@ -244,7 +245,7 @@ class SdpRewrite:
         callback: SdpRewriteCallback,
         receiver: Address | None,
         branch: bytes,
-        is_exact: bool,
+        no_endpoint_learning: bool,
     ) -> None:
         self.anchoring = anchoring
         self.dialog = dialog
@@ -253,26 +254,29 @@ class SdpRewrite:
         self.callback = callback
         self.receiver = receiver
         self.branch = branch
-        self.no_endpoint_learning = is_exact
+        self.no_endpoint_learning = no_endpoint_learning
         self.engine = ""  # the relay being queried
         self.attempts = 0  # commands sent so far
+        # the session as of the last command, and its stored form at that time
+        self.session: MediaSession | None = None
+        self.stored_session = b""
         self.selection: GatewaySelector | None = None  # relays left to fail over to
         self.modifies_session = False  # True for a new offer in an established session
 
     def send_sdp_to_relay(self, session: MediaSession) -> None:
         """Send the SDP to the call's media relay, selecting one if it has none or it is down."""
-        engines = self.anchoring.engines
+        relay_client = self.anchoring.relay_client
         self.engine = session.engine
         by, to = sender_receiver_tags(self.message)
         is_offer = not session.carries_sdp_answer(self.message)
         self.modifies_session = is_offer and session.has_sdp_of_both(by, to)
         if self.modifies_session or not session.engine:
             name = relay_call_id(self.dialog, session.number)
-            self.selection = engines.select_relays(name, session.relay_set)
+            self.selection = relay_client.select_relays(name, session.relay_set)
         if not session.engine and not self._select_next_relay(session):
             self._fail()
             return
-        if self.modifies_session and engines.is_relay_down(session.engine):
+        if self.modifies_session and relay_client.is_relay_down(session.engine):
             self._select_next_relay(session)
         elif self.modifies_session and session.would_lose_srtp_keys(self.message, self.sdp):
             self._assign_relay(session.engine, session)
@@ -283,12 +287,14 @@ class SdpRewrite:
         if session.engine != self.engine:
             return True  # another branch has already failed over
         wall_ms = self.anchoring.worker.wall_ms
-        engine = self.selection and self.selection.next_gateway(wall_ms)
-        if self.selection and engine and engine.name == session.engine:
-            engine = self.selection.next_gateway(wall_ms)
-        if not engine:
+        if self.selection is None:
             return False
-        self._assign_relay(engine.name, session)
+        relay = self.selection.next_gateway(wall_ms)
+        if relay is not None and relay.name == session.engine:
+            relay = self.selection.next_gateway(wall_ms)
+        if relay is None:
+            return False
+        self._assign_relay(relay.name, session)
         return True
 
     def _assign_relay(self, relay_name: str, session: MediaSession) -> None:
@@ -307,7 +313,9 @@ class SdpRewrite:
         """Send the offer or answer command to the session's media relay."""
         self.engine = session.engine
         self.attempts += 1
-        self.anchoring.engines.send_command(
+        self.session = session
+        self.stored_session = read_extension(self.dialog.encoded_record, SESSION_FIELD)
+        self.anchoring.relay_client.send_command(
             self.engine, self._build_command(session), self._on_relay_response
         )
 
@@ -321,30 +329,30 @@ class SdpRewrite:
         name = relay_call_id(self.dialog, session.number)
         profile = session.caller if to == caller else session.callee
         transport = self.receiver.transport if self.receiver else UDP
-        asked = dict(media_profile_options(profile, transport, self.sdp))
+        command = dict(media_profile_options(profile, transport, self.sdp))
         if self.no_endpoint_learning:
-            asked.update(NO_ENDPOINT_LEARNING)
+            command.update(NO_ENDPOINT_LEARNING)
         if session.carries_sdp_answer(self.message):
-            asked.update(_answer_command(name, to, by, self.sdp))
+            command.update(_answer_command(name, to, by, self.sdp))
             if self.message.branch in session.branches.split():
-                asked["via-branch"] = self.message.branch
-            return asked
-        asked.update(_offer_command(name, by, to, self.sdp))
+                command["via-branch"] = self.message.branch
+            return command
+        command.update(_offer_command(name, by, to, self.sdp))
         family = session.media_address_family(to, self.receiver)
         if family:
-            asked["address-family"] = family
+            command["address-family"] = family
         if self.branch:
-            asked["via-branch"] = self.branch
+            command["via-branch"] = self.branch
         if session.networks:
             networks = session.networks.split()
-            asked["direction"] = networks if by == caller else networks[::-1]
+            command["direction"] = networks if by == caller else networks[::-1]
         if session.codecs and to != caller:
-            asked |= callee_codec_options(session.codecs)
+            command |= callee_codec_options(session.codecs)
         elif session.codecs and to in session.sides:
-            asked |= caller_codec_options(session.codecs, session.sides[to].received)
+            command |= caller_codec_options(session.codecs, session.sides[to].received)
         if session.records:
-            asked["record-call"] = session.records
-        return asked
+            command["record-call"] = session.records
+        return command
 
     def _on_relay_response(self, ng_response: NgResponse | None) -> None:
         """Handle the media relay's response or timeout: deliver the SDP, retry or fail."""
@@ -352,7 +360,9 @@ class SdpRewrite:
         sent = None if ng_response is None else ng_response.get(b"sdp")
         if current is not None:
             self.dialog = current
-            session = load_media_session(current)
+            session, stored = self.session, read_extension(current.encoded_record, SESSION_FIELD)
+            if session is None or stored != self.stored_session:
+                session = decode_media_session(stored)
             if ng_response is not None and sent:
                 self._store_result(session, ng_response, sent)
             elif self._retry_or_fail_over(session, ng_response):
@@ -368,16 +378,16 @@ class SdpRewrite:
 
         Return False if no further attempt is made.
         """
-        engines = self.anchoring.engines
-        asked = (self.engine, relay_call_id(self.dialog, session.number))
+        relay_client = self.anchoring.relay_client
+        failed_session = (self.engine, relay_call_id(self.dialog, session.number))
         # that relay keeps the session either way
-        is_home = self.modifies_session and not session.former
+        is_established_relay = self.modifies_session and not session.former
         if self._select_next_relay(session):
-            if ng_response is None and not is_home:
-                engines.deferred_deletes.append(asked)
+            if ng_response is None and not is_established_relay:
+                relay_client.deferred_deletes.append(failed_session)
         elif ng_response is not None or self.attempts >= MAX_RELAY_ATTEMPTS:
-            if self.modifies_session and not is_home:
-                engines.deferred_deletes.append(asked)
+            if self.modifies_session and not is_established_relay:
+                relay_client.deferred_deletes.append(failed_session)
                 session.revert_to_previous_relay()
                 _store_media_session(self.dialog, session)
             return False

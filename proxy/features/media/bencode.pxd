@@ -4,7 +4,7 @@ from proxy.sip.draft cimport BytesBuilder
 cdef BytesBuilder _encode_buffer
 
 cpdef bytes bencode_dumps(object value)
-@cython.locals(text=bytes, pairs=dict)
+@cython.locals(text=str, data=bytes, pairs=dict)
 cdef _encode_value(BytesBuilder draft, object value)
 @cython.locals(reader=BencodeReader)
 cpdef object bencode_loads(bytes data)

@@ -20,11 +20,14 @@ def bencode_dumps(value: BencodeValue) -> bytes:
 
 
 def _encode_value(draft: BytesBuilder, value: Any) -> None:
-    if isinstance(value, (bytes, str)):
-        text = value.encode("utf-8", "surrogateescape") if isinstance(value, str) else value
-        draft.add_number(len(text))
+    if isinstance(value, str):
+        text = value
+        value = text.encode("utf-8", "surrogateescape")
+    if isinstance(value, bytes):
+        data = value
+        draft.add_number(len(data))
         draft.add(b":")
-        draft.add(text)
+        draft.add(data)
         return
     if isinstance(value, int):
         draft.add(b"i%d" % value)

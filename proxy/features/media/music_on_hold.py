@@ -19,7 +19,7 @@ def start_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     if media.music and session.engine:
         command = _playback_command(dialog, tag, "play media")
         command |= {"file": media.music, "repeat-times": REPEAT_COUNT}
-        media.engines.send_command(
+        media.relay_client.send_command(
             session.engine, command, partial(on_play_response, media, session.engine), True
         )
 
@@ -30,7 +30,7 @@ def stop_music(media: MediaAnchor, dialog: Dialog, tag: bytes) -> None:
     if media.music and session.engine:
         command = _playback_command(dialog, tag, "stop media")
         # a new offer may have stopped it already
-        media.engines.send_command(session.engine, command, ignore_response, True)
+        media.relay_client.send_command(session.engine, command, ignore_response, True)
 
 
 def _playback_command(dialog: Dialog, tag: bytes, command: str) -> dict[str, BencodeValue]:

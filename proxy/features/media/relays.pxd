@@ -1,6 +1,7 @@
 cimport cython
 from proxy.core.context cimport WorkerContext
 from proxy.features.media.bencode cimport bencode_dumps, bencode_loads
+from proxy.gateways.choice cimport GatewaySelector
 from proxy.gateways.gateway cimport Gateway
 from proxy.shm.gateway_table cimport GatewayTable
 from proxy.transaction.timers cimport TimerOwner
@@ -11,7 +12,7 @@ cdef class NgCommand(TimerOwner):
     cdef bytes cookie, datagram
     cdef object callback
     cdef int send_count
-    cdef bint may_fail
+    cdef bint may_fail, is_delete
     cdef send(self, double now)
     cpdef on_timer(self, int timer, double now)
 
@@ -24,17 +25,24 @@ cdef class MediaRelayClient:
     cdef object cookie_counter
     cdef readonly dict pending, members, sets
     cdef public object deferred_deletes
-    cpdef object select_relays(self, bytes key, object set_number=*)
-    @cython.locals(cookie=bytes, sent=NgCommand)
+    cdef object queued_deletes
+    cdef int deletes_in_flight
+    cpdef GatewaySelector select_relays(self, bytes key, object set_number=*)
+    @cython.locals(cookie=bytes, command=NgCommand)
+    cdef NgCommand _create_command(self, str relay_name, dict fields, object on_response)
+    cdef _finish(self, NgCommand command, dict response)
+    @cython.locals(command=NgCommand)
+    cdef _send_queued_deletes(self)
+    @cython.locals(created=NgCommand)
     cpdef send_command(self, str relay_name, dict command, object on_response, bint may_fail=*)
-    @cython.locals(cookie=bytes, body=bytes, sent=NgCommand, answer=dict)
+    @cython.locals(cookie=bytes, body=bytes, command=NgCommand, response=dict)
     cpdef on_datagram(self, bytes datagram)
-    cdef on_timeout(self, NgCommand sent)
+    cdef on_timeout(self, NgCommand command)
     @cython.locals(member=Gateway)
     cpdef set_relay_health(self, str relay_name, bint down)
     @cython.locals(member=Gateway)
     cpdef bint is_relay_down(self, str relay_name) except -1
-    @cython.locals(command=dict)
+    @cython.locals(fields=dict, command=NgCommand)
     cpdef delete_session(self, str relay_name, bytes call, object on_response, bytes tag=*)
 
 cpdef dict parse_ng_response(bytes body)

@@ -24,6 +24,9 @@ from proxy.transaction.timers import TimerOwner
 # seconds before each retransmission; the last one is the final timeout
 RETRANSMIT_INTERVALS_S: Final = (0.1, 0.2, 0.4)
 MAX_DELETES_PER_TICK: Final = 200
+# The dialog sweep ends a second's calls at once. Their responses, with some kB of statistics each,
+# would overflow the socket, and the responses to offers would be lost with them.
+MAX_DELETES_IN_FLIGHT: Final = 32
 UNREADABLE_RESPONSE: Final = {b"result": b"error", b"error-reason": b"unreadable"}
 
 NgResponse = dict[bytes, Any]
@@ -49,12 +52,13 @@ class NgCommand(TimerOwner):
         self.callback = callback
         self.send_count = 0
         self.may_fail = False
+        self.is_delete = False
 
     def send(self, now: float) -> None:
         """Send or retransmit the command and start its timer."""
-        self.client.send(self.engine, self.datagram)
         self.client.worker.layer.timers.start(now, RETRANSMIT_INTERVALS_S[self.send_count], self, 0)
         self.send_count += 1
+        self.client.send(self.engine, self.datagram)
 
     def on_timer(self, timer: int, now: float) -> None:
         """Retransmit the command or time it out, unless it has been completed."""
@@ -81,6 +85,9 @@ class MediaRelayClient:
         self.cookie_format = name.encode() + b".%x"
         self.cookie_counter = 0
         self.pending: dict[bytes, NgCommand] = {}
+        self.queued_deletes: deque[NgCommand] = deque()  # pending, but not sent yet
+        self.deletes_in_flight = 0
+        # for relays that are down, as pairs of relay name and call ID
         self.deferred_deletes: deque[tuple[str, bytes]] = deque(maxlen=MAX_PENDING_MEDIA_REQUESTS)
         self.members: dict[str, Gateway] = {}
         self.sets: dict[int, GatewaySet] = {}
@@ -101,8 +108,8 @@ class MediaRelayClient:
     def select_relays(self, key: bytes, set_number: int = 0) -> GatewaySelector:
         """Return the order in which a call tries a set's relays; it is the same on all nodes."""
         wall_ms = self.worker.wall_ms
-        engines = self.sets.get(set_number) or GatewaySet([], ORDER_BY_WEIGHT)
-        return GatewaySelector(engines, self.table, _return_zero, _return_zero, wall_ms, key)
+        relay_set = self.sets.get(set_number) or GatewaySet([], ORDER_BY_WEIGHT)
+        return GatewaySelector(relay_set, self.table, _return_zero, _return_zero, wall_ms, key)
 
     def send_command(
         self,
@@ -116,41 +123,61 @@ class MediaRelayClient:
         It gets None on timeout, or at once if too many commands are pending. Error responses are
         logged unless `may_fail` is set.
         """
+        created = self._create_command(relay_name, command, on_response)
+        if created is not None:
+            created.may_fail = may_fail
+            created.send(self.worker.now)
+
+    def _create_command(
+        self, relay_name: str, fields: dict[str, BencodeValue], on_response: NgCallback
+    ) -> NgCommand | None:
+        """Return a new pending command; if there are too many, fail it and return None."""
         if len(self.pending) >= MAX_PENDING_MEDIA_REQUESTS:
             self.worker.counters.add(MEDIA_COMMANDS_REJECTED, 1)
             on_response(None)
-            return
+            return None
         self.cookie_counter += 1
         cookie = self.cookie_format % self.cookie_counter
-        sent = NgCommand(
-            self, relay_name, cookie, cookie + b" " + bencode_dumps(command), on_response
+        command = NgCommand(
+            self, relay_name, cookie, cookie + b" " + bencode_dumps(fields), on_response
         )
-        sent.may_fail = may_fail
-        self.pending[cookie] = sent
-        sent.send(self.worker.now)
+        self.pending[cookie] = command
+        return command
 
     def on_datagram(self, datagram: bytes) -> None:
         """Handle a relay's response; duplicate and late responses are ignored."""
         cookie, _, body = datagram.partition(b" ")
-        sent = self.pending.pop(cookie, None)
-        if sent is None:
+        command = self.pending.get(cookie)
+        if command is None or not command.send_count:
             return
-        self.set_relay_health(sent.engine, False)
-        answer = parse_ng_response(body)
-        if answer.get(b"result") == b"error" and not sent.may_fail:
+        del self.pending[cookie]
+        self.set_relay_health(command.engine, False)
+        response = parse_ng_response(body)
+        if response.get(b"result") == b"error" and not command.may_fail:
             self.worker.counters.add(MEDIA_ERRORS, 1)
-            reason = answer.get(b"error-reason")
+            reason = response.get(b"error-reason")
             self.worker.log.warning(
-                "media relay returned an error", engine=sent.engine, reason=reason
+                "media relay returned an error", engine=command.engine, reason=reason
             )
-        sent.callback(answer)
+        self._finish(command, response)
 
-    def on_timeout(self, sent: NgCommand) -> None:
+    def on_timeout(self, command: NgCommand) -> None:
         """Fail a command that has timed out, and mark its relay as down."""
-        del self.pending[sent.cookie]
+        del self.pending[command.cookie]
         self.worker.counters.add(MEDIA_SILENCES, 1)
-        self.set_relay_health(sent.engine, True)
-        sent.callback(None)
+        self.set_relay_health(command.engine, True)
+        self._finish(command, None)
+
+    def _finish(self, command: NgCommand, response: NgResponse | None) -> None:
+        """Call the callback of a command that was sent and is no longer pending."""
+        # The retransmission timer keeps the command, but should not keep the call's messages.
+        callback, command.callback = command.callback, ignore_response
+        try:
+            callback(response)
+        finally:
+            if command.is_delete:
+                self.deletes_in_flight -= 1
+                self._send_queued_deletes()
 
     def set_relay_health(self, relay_name: str, down: bool) -> None:
         """Publish a relay's up or down state to all workers, and log a change."""
@@ -169,11 +196,29 @@ class MediaRelayClient:
     def delete_session(
         self, relay_name: str, call: bytes, on_response: NgCallback, tag: bytes = b""
     ) -> None:
-        """Delete a call's session on a relay; with a party's `tag`, statistics are returned."""
-        command: dict[str, BencodeValue] = {"command": "delete", "call-id": call}
+        """Delete a call's session on a relay; with a party's `tag`, statistics are returned.
+
+        The command waits while `MAX_DELETES_IN_FLIGHT` others have no response yet.
+        """
+        fields: dict[str, BencodeValue] = {"command": "delete", "call-id": call}
         if tag:
-            command["from-tag"] = tag
-        self.send_command(relay_name, command, on_response)
+            fields["from-tag"] = tag
+        command = self._create_command(relay_name, fields, on_response)
+        if command is not None:
+            command.is_delete = True
+            self.queued_deletes.append(command)
+            self._send_queued_deletes()
+
+    def _send_queued_deletes(self) -> None:
+        """Send as many queued `delete` commands as may be in flight."""
+        while self.queued_deletes and self.deletes_in_flight < MAX_DELETES_IN_FLIGHT:
+            command = self.queued_deletes.popleft()
+            if self.is_relay_down(command.engine):  # its timeout would delay those of other relays
+                del self.pending[command.cookie]
+                command.callback(None)
+            else:
+                self.deletes_in_flight += 1
+                command.send(self.worker.now)
 
     def tick(self) -> None:
         """Ping the media relays that are down, and send the `delete` commands that had to wait.
@@ -203,18 +248,18 @@ def _return_zero(*_: object) -> int:
 def parse_ng_response(body: bytes) -> NgResponse:
     """Decode a relay's response; a malformed one is returned as an error response."""
     try:
-        answer = bencode_loads(body)
+        response = bencode_loads(body)
     except ValueError:
         return UNREADABLE_RESPONSE
-    if not isinstance(answer, dict) or not isinstance(answer.get(b"sdp", b""), bytes):
+    if not isinstance(response, dict) or not isinstance(response.get(b"sdp", b""), bytes):
         return UNREADABLE_RESPONSE
-    files = answer.get(b"recordings", [])
+    files = response.get(b"recordings", [])
     if not isinstance(files, list):
         return UNREADABLE_RESPONSE
     for each in files:
         if not isinstance(each, bytes):
             return UNREADABLE_RESPONSE
-    return answer
+    return response
 
 
 def ignore_response(ng_response: NgResponse | None) -> None:

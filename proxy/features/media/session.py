@@ -7,15 +7,20 @@ offer or an answer (RFC 3264) depends on the previous exchange, not on the messa
 from __future__ import annotations
 
 import re
-import struct
 import zlib
 from typing import Final
+
+import cython
 
 from proxy.errors import CorruptRecord
 from proxy.limits.bounds import CALL_SDP_BYTES, MAX_MEDIA_PARTIES, MEDIA_RECORD_BYTES
 from proxy.shm.named_values import NameValuePairs, decode_pairs, encode_pairs
 from proxy.sip.address import Address
 from proxy.sip.message import Message
+
+if not cython.compiled:
+    from proxy.shm.words import frozen_copy, put_u16, zeroed_buffer
+    from proxy.sip.draft import put_bytes
 
 # Attributes of `MediaSession`, by their names in the record.
 TEXT_FIELDS: Final = {
@@ -34,9 +39,8 @@ ADDRESS_FAMILY_PATTERN: Final = re.compile(rb"(?m)^c=IN (IP4|IP6) (?!0\.0\.0\.0|
 # one stored block (RFC 1951 §3.2.4), which needs no compressor.
 MAX_UNCOMPRESSED_BYTES: Final = 768
 ZLIB_STORED_BLOCK_START: Final = b"\x78\x01\x01"  # the zlib header, and the flags of a final block
-ZLIB_STORED_BLOCK_HEADER: Final = struct.Struct(
-    "<3sHH"
-)  # the start, the length, and its complement
+ZLIB_STORED_BLOCK_HEADER_BYTES: Final = 7  # the start, the length, and its complement
+ADLER_MODULUS: Final = 65_521
 CHECKSUM_BYTES: Final = 4
 
 
@@ -213,19 +217,36 @@ def _add_bytes(pairs: NameValuePairs, name: bytes, value: bytes) -> None:
 
 def _compress(text: bytes) -> bytes:
     """Return `text` in zlib format. It compresses well, because a call's SDPs are similar."""
-    size = len(text)
-    if size <= MAX_UNCOMPRESSED_BYTES:
-        header = ZLIB_STORED_BLOCK_HEADER.pack(ZLIB_STORED_BLOCK_START, size, size ^ 0xFFFF)
-        return header + text + zlib.adler32(text).to_bytes(CHECKSUM_BYTES, "big")
+    if len(text) <= MAX_UNCOMPRESSED_BYTES:
+        return _stored_block(text)
     # With the default sizes, zlib would clear 128 kB of memory for each call.
     window_bits = min(len(text).bit_length(), zlib.MAX_WBITS)
     compressor = zlib.compressobj(1, zlib.DEFLATED, window_bits, window_bits - 7, zlib.Z_FIXED)
     return compressor.compress(text) + compressor.flush()
 
 
+def _stored_block(text: bytes) -> bytes:
+    """Return a short text in zlib format, uncompressed, with its Adler-32 checksum (RFC 1950)."""
+    size = len(text)
+    end = ZLIB_STORED_BLOCK_HEADER_BYTES + size
+    block = zeroed_buffer(end + CHECKSUM_BYTES)
+    p, q = text, block
+    put_bytes(q, 0, ZLIB_STORED_BLOCK_START, 0, 3)
+    put_u16(q, 3, size)
+    put_u16(q, 5, size ^ 0xFFFF)
+    put_bytes(q, ZLIB_STORED_BLOCK_HEADER_BYTES, text, 0, size)
+    low, high = 1, 0
+    for at in range(size):
+        low += p[at]
+        high += low
+    low, high = low % ADLER_MODULUS, high % ADLER_MODULUS
+    q[end], q[end + 1], q[end + 2], q[end + 3] = high >> 8, high & 0xFF, low >> 8, low & 0xFF
+    return frozen_copy(block)
+
+
 def _decompress(data: bytes) -> bytes:
     if not data or data.startswith(ZLIB_STORED_BLOCK_START):
-        return data[ZLIB_STORED_BLOCK_HEADER.size : -CHECKSUM_BYTES]
+        return data[ZLIB_STORED_BLOCK_HEADER_BYTES:-CHECKSUM_BYTES]
     return zlib.decompressobj(0).decompress(data, CALL_SDP_BYTES)
 
 

@@ -64,7 +64,7 @@ class FakeEngine:
         for datagram in waiting:
             cookie, _, body = datagram.partition(b" ")
             said = self.heard(bencode_loads(body)) if self.says is None else self.says
-            self.world.worker.features[MediaAnchor].engines.on_datagram(
+            self.world.worker.features[MediaAnchor].relay_client.on_datagram(
                 cookie + b" " + bencode_dumps(said)
             )
 

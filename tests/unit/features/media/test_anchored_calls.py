@@ -314,7 +314,7 @@ def test_new_call_fails_over_to_next_relay(tmp_path, failure):
         call.reply(call.bob, 486, "INVITE")
     assert first.said()
     assert len([each for each in second.said() if each.startswith("offer")]) == 8
-    engines = stage.world.worker.features[MediaAnchor].engines
+    engines = stage.world.worker.features[MediaAnchor].relay_client
     assert (
         engines.is_relay_down(first.name)
         == bool(engines.deferred_deletes)
@@ -366,7 +366,7 @@ def test_only_relay_is_retried_when_slow(call):
     call.engine.silent = False
     call.stage.wait(1)
     assert port_in(call.bob.last("INVITE")) == 14000
-    call.stage.world.worker.features[MediaAnchor].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
     assert "delete" not in call.engine.told[-1]
 
 
@@ -387,7 +387,7 @@ def test_without_relay_new_call_is_rejected_and_existing_one_survives(call):
 
 def test_pending_relay_commands_are_limited(call):
     call.engine.silent = True
-    engines = call.stage.world.worker.features[MediaAnchor].engines
+    engines = call.stage.world.worker.features[MediaAnchor].relay_client
     answers: list[object] = []
     for _ in range(MAX_PENDING_MEDIA_REQUESTS + 1):
         engines.send_command(call.engine.name, {"command": "ping"}, answers.append)
@@ -441,7 +441,7 @@ def party(*streams: int) -> dict:
 
 def test_call_uses_relay_set_chosen_by_policy(tmp_path):
     stage = Stage(tmp_path, anchoring(engines=2))
-    engines = stage.world.worker.features[MediaAnchor].engines
+    engines = stage.world.worker.features[MediaAnchor].relay_client
     engines.set_relays({0: [], 2: list(engines.members.values())})
     Call(stage).set_up()
 

@@ -35,10 +35,10 @@ def test_reinvite_fails_over_when_relay_times_out(pair):
     call.stage.wait(1)
     assert call.reply(call.alice, 200, "INVITE", sdp(4002)) == 14002
     assert second.said() == ["offer bob alice2 5002", "answer bob alice2 4002"]
-    call.stage.world.worker.features[MediaAnchor].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
     first.silent = False
-    call.stage.world.worker.features[MediaAnchor].engines.tick()
-    call.stage.world.worker.features[MediaAnchor].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
+    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
     assert not first.calls
     said = [event for _, event, _ in call.stage.world.log.events if event.startswith("media")]
     assert said == ["media relay is down", "media relay is up again"]
@@ -91,7 +91,7 @@ def test_previous_relay_gets_delete_even_after_dialog_is_gone(pair):
     call.stage.wait(4)
     first.silent = False
     for _ in range(2):
-        worker.features[MediaAnchor].engines.tick()
+        worker.features[MediaAnchor].relay_client.tick()
     assert not first.calls
 
 
@@ -103,7 +103,7 @@ def test_rejected_reinvite_keeps_call_on_its_relay(pair):
     first.silent = False
     call.reply(call.bob, 488, "INVITE")
     for _ in range(2):
-        call.stage.world.worker.features[MediaAnchor].engines.tick()
+        call.stage.world.worker.features[MediaAnchor].relay_client.tick()
     assert second.said() == ["offer alice2 bob 4002", "delete"]
     first.said()
     call.ask(call.alice, "INVITE", sdp(4004))
@@ -119,7 +119,7 @@ def test_call_survives_reinvite_that_no_relay_accepts(pair):
     first.silent = second.waits = False
     second.answer()  # too late, but the relay now has a session for the call
     for _ in range(2):
-        call.stage.world.worker.features[MediaAnchor].engines.tick()
+        call.stage.world.worker.features[MediaAnchor].relay_client.tick()
     assert call.ask(call.alice, "INVITE", sdp(4004)) == 14004
     assert first.said()[-1] == "offer alice2 bob 4004"
     assert len(first.calls) == 1
@@ -139,7 +139,7 @@ def test_relay_that_misses_an_answer_keeps_the_call(pair):
     assert call.alice.received[-1].status == 200
     first.silent = False
     for _ in range(3):
-        call.stage.world.worker.features[MediaAnchor].engines.tick()
+        call.stage.world.worker.features[MediaAnchor].relay_client.tick()
     assert len(first.calls) == 1
 
 
@@ -199,7 +199,7 @@ def test_rejected_t38_offer_preserves_srtp_keys(tmp_path):
     (voice,) = call.engine.calls
     call.ask(call.bob, "INVITE", FAX)
     call.reply(call.alice, 488, "INVITE")
-    call.stage.world.worker.features[MediaAnchor].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
     assert call.engine.said() == ["offer bob alice2 5002", "delete"]
     assert call.engine.calls == {voice}
     call.ask(call.bob, "INVITE", FAX)
@@ -214,7 +214,7 @@ def test_accepted_t38_survives_cleanup_of_previous_rejected_one(tmp_path):
     for status, answer in ((488, ""), (200, FAX)):
         call.ask(call.bob, "UPDATE", FAX), call.reply(call.alice, status, "UPDATE", answer)
         call.stage.wait(0.1)
-    call.stage.world.worker.features[MediaAnchor].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
     assert len(call.engine.calls) == 1
 
 
@@ -331,7 +331,7 @@ def test_offer_rejected_by_all_relays_causes_no_rollback(tmp_path):
     call.engine.failure = b"Ran out of ports"
     call.ask(call.alice, "INVITE", sdp(4004))
     assert call.alice.received[-1].status == 500
-    call.stage.world.worker.features[MediaAnchor].engines.tick()
+    call.stage.world.worker.features[MediaAnchor].relay_client.tick()
     assert call.engine.said() == ["offer alice2 bob 4004"], "and it keeps the call"
 
 
@@ -400,7 +400,7 @@ def test_rejection_does_not_roll_back_offer_of_other_party(pair):
 
 def test_timed_out_relay_gets_no_delete_before_offer_is_answered(pair):
     call, first, _ = pair
-    engines = call.stage.world.worker.features[MediaAnchor].engines
+    engines = call.stage.world.worker.features[MediaAnchor].relay_client
     first.silent = True
     call.ask(call.alice, "INVITE", sdp(4002))
     call.stage.wait(1)

@@ -9,7 +9,13 @@ from proxy.features.media.anchoring import MediaAnchor
 from proxy.features.media.bencode import bencode_dumps
 from proxy.features.media.hooks import install_media
 from proxy.features.media.quality import parse_relay_quality
-from proxy.features.media.relays import MAX_DELETES_PER_TICK, UNREADABLE_RESPONSE, parse_ng_response
+from proxy.features.media.relays import (
+    MAX_DELETES_IN_FLIGHT,
+    MAX_DELETES_PER_TICK,
+    RETRANSMIT_INTERVALS_S,
+    UNREADABLE_RESPONSE,
+    parse_ng_response,
+)
 from proxy.gateways.gateway import Gateway, GatewayEntry
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
 from proxy.shm.gateway_table import RETRY_AT
@@ -32,7 +38,7 @@ def hang_up(call: Call) -> None:
 
 def test_marking_relay_down_again_keeps_its_retry_time(call):
     """Otherwise no trial call would ever test whether the relay is back up."""
-    engines, table = call.stage.world.worker.features[MediaAnchor].engines, call.stage.table
+    engines, table = call.stage.world.worker.features[MediaAnchor].relay_client, call.stage.table
     member = engines.members[call.engine.name]
     engines.set_relay_health(member.name, True)
     retry = table.read_u64(member.row, RETRY_AT)
@@ -43,7 +49,7 @@ def test_marking_relay_down_again_keeps_its_retry_time(call):
 
 
 def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
-    engines, call.engine.silent = call.stage.world.worker.features[MediaAnchor].engines, True
+    engines, call.engine.silent = call.stage.world.worker.features[MediaAnchor].relay_client, True
     call.ask(call.alice, "UPDATE", sdp(4002)), call.stage.wait(0.65)
     assert (call.engine.said(), engines.is_relay_down(call.engine.name)) == (["?"] * 3, False)
     call.stage.wait(0.1)
@@ -51,8 +57,32 @@ def test_relay_is_marked_down_after_three_attempts_in_700_ms(call):
     assert call.stage.table.down_reason(engines.members[call.engine.name].row) == b"silent"
 
 
+def test_deletes_wait_for_earlier_responses_but_offers_do_not(call):
+    client, done = call.stage.world.worker.features[MediaAnchor].relay_client, []
+    call.engine.waits = True
+    for number in range(2 * MAX_DELETES_IN_FLIGHT + 1):
+        client.delete_session(call.engine.name, b"%d" % number, done.append)
+    call.ask(call.alice, "UPDATE", sdp(4002))
+    assert len(call.engine.waiting) == MAX_DELETES_IN_FLIGHT + 1
+    assert b"5:offer" in call.engine.waiting[-1]
+    for in_flight in (MAX_DELETES_IN_FLIGHT, 1, 0):
+        call.engine.answer()
+        assert len(call.engine.waiting) == in_flight
+    assert done == [{b"result": b"ok"}] * (2 * MAX_DELETES_IN_FLIGHT + 1)
+
+
+def test_queued_deletes_fail_at_once_when_their_relay_goes_down(call):
+    client, done = call.stage.world.worker.features[MediaAnchor].relay_client, []
+    call.engine.silent = True
+    for number in range(3 * MAX_DELETES_IN_FLIGHT):
+        client.delete_session(call.engine.name, b"%d" % number, done.append)
+    call.stage.wait(0.75)
+    assert (done, client.pending) == ([None] * 3 * MAX_DELETES_IN_FLIGHT, {})
+    assert len(call.engine.said()) == len(RETRANSMIT_INTERVALS_S) * MAX_DELETES_IN_FLIGHT
+
+
 def test_deferred_deletes_are_sent_in_limited_batches(call):
-    engines = call.stage.world.worker.features[MediaAnchor].engines
+    engines = call.stage.world.worker.features[MediaAnchor].relay_client
     engines.deferred_deletes.extend(
         (call.engine.name, b"%d" % n) for n in range(MAX_DELETES_PER_TICK + 1)
     )
@@ -64,7 +94,7 @@ def test_deferred_deletes_are_sent_in_limited_batches(call):
 
 
 def test_removed_relay_still_gets_delete_for_its_calls(call):
-    call.stage.world.worker.features[MediaAnchor].engines.set_relays({0: []})
+    call.stage.world.worker.features[MediaAnchor].relay_client.set_relays({0: []})
     hang_up(call)
     call.sweep()
     assert call.engine.said() == ["delete alice2"]
@@ -72,7 +102,7 @@ def test_removed_relay_still_gets_delete_for_its_calls(call):
 
 def test_disabled_relay_gets_no_new_calls(tmp_path):
     stage = Stage(tmp_path, engines=2)
-    engines, (aside, other) = stage.world.worker.features[MediaAnchor].engines, stage.engines
+    engines, (aside, other) = stage.world.worker.features[MediaAnchor].relay_client, stage.engines
     members = list(engines.members.values())
     engines.set_relays({0: members, 1: members}, {(0, aside.name), (1, other.name)})
     call = Call(stage)
@@ -85,7 +115,7 @@ def test_disabled_relay_gets_no_new_calls(tmp_path):
 
 def test_relays_share_calls_by_weight(tmp_path):
     stage = Stage(tmp_path, engines=2)
-    engines = stage.world.worker.features[MediaAnchor].engines
+    engines = stage.world.worker.features[MediaAnchor].relay_client
     weights = zip(engines.members.items(), (1, 9), strict=True)
     engines.set_relays(
         {0: [Gateway(GatewayEntry(name, "", weight=n), g.row) for (name, g), n in weights]}
@@ -95,7 +125,7 @@ def test_relays_share_calls_by_weight(tmp_path):
 
 
 def test_call_fails_immediately_if_all_relays_are_disabled(call):
-    engines = call.stage.world.worker.features[MediaAnchor].engines
+    engines = call.stage.world.worker.features[MediaAnchor].relay_client
     engines.set_relays({0: [*engines.members.values()]}, {(0, call.engine.name)})
     call.begin()
     assert (call.alice.received[-1].status, call.engine.said()) == (500, [])
@@ -142,7 +172,7 @@ def test_slow_relay_gets_only_one_delete(call):
 
 
 def test_unreachable_relay_gets_delete_when_it_is_back_up(call):
-    engines = call.stage.world.worker.features[MediaAnchor].engines
+    engines = call.stage.world.worker.features[MediaAnchor].relay_client
     call.engine.silent = True
     hang_up(call)
     call.sweep()
@@ -169,7 +199,7 @@ def test_relay_that_responds_too_late_gets_delete(tmp_path):
     slow.answer()
     assert (len(slow.calls), len(other.calls)) == (1, 1)
     for _ in range(2):
-        stage.world.worker.features[MediaAnchor].engines.tick()
+        stage.world.worker.features[MediaAnchor].relay_client.tick()
     assert (len(slow.calls), len(other.calls)) == (0, 1)
 
 

@@ -45,7 +45,8 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     def chosen(number: int = 0) -> set[str]:
         keys = [b"%d" % number for number in range(32)]
         found = [
-            media.engines.select_relays(key, number).next_gateway(worker.wall_ms) for key in keys
+            media.relay_client.select_relays(key, number).next_gateway(worker.wall_ms)
+            for key in keys
         ]
         return {each.name for each in found if each}
 
@@ -66,7 +67,7 @@ def test_media_relay_is_disabled_for_all_workers(child, tmp_path: Path):
     assert chosen() == {"192.0.2.8:2223"}, "until it answers"
     table = child.tables.gateways
     assert table.down_reason(table.find_row(b"rtpengine 192.0.2.7:2223")) == b"to be probed"
-    media.engines.set_relay_health("192.0.2.7:2223", False)
+    media.relay_client.set_relay_health("192.0.2.7:2223", False)
     assert chosen() == {"192.0.2.7:2223", "192.0.2.8:2223"}
 
     assert commands.call("rtpengine_enable", ["udp:192.0.2.7:2223", "0", "0"]) == "OK"
@@ -102,7 +103,7 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_pat
     for _ in range(2):  # like two workers with the same PID
         follower = MediaRelayUpdater(child, worker, sockets)
         follower.set_relays_and_hold_music(sets, "")
-        worker.features[MediaAnchor].engines.set_relay_health("192.0.2.8:2223", True)
+        worker.features[MediaAnchor].relay_client.set_relay_health("192.0.2.8:2223", True)
         follower.tick()
     assert all(each.endswith(b" d7:command4:pinge") for each in sent)
     assert len(set(sent)) == len(sent) > 1, "an engine repeats its answer to a cookie that it knows"
@@ -111,11 +112,13 @@ def test_workers_apply_peer_commands_and_ping_unresponsive_relays(child, tmp_pat
     follower.tick()
     assert not is_relay_enabled_in_any_set(sets, sets[0][0], known)
     assert (
-        worker.features[MediaAnchor].engines.select_relays(b"call").next_gateway(worker.wall_ms)
+        worker.features[MediaAnchor]
+        .relay_client.select_relays(b"call")
+        .next_gateway(worker.wall_ms)
         is None
     )
     assert child.tables.gateways.read_u32(
-        worker.features[MediaAnchor].engines.members["192.0.2.7:2223"].row, DISABLED
+        worker.features[MediaAnchor].relay_client.members["192.0.2.7:2223"].row, DISABLED
     )
 
 
@@ -150,7 +153,7 @@ def test_relay_response_is_received_on_sending_socket():
             raise ValueError(datagram)
 
     media: Any = SimpleNamespace(
-        engines=SimpleNamespace(on_datagram=received, pending={b"1": None})
+        relay_client=SimpleNamespace(on_datagram=received, pending={b"1": None})
     )
     core: Any = SimpleNamespace(log_internal_error=failed.append)
     sockets = MediaRelaySockets(lambda *watch: watched.append(watch))

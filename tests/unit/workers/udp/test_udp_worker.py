@@ -191,7 +191,7 @@ def test_reload_applies_media_relays_and_names_with_unchanged_gateways(child, tm
     follower.tick()
     assert worker.features.get(Gateways) is gateways
     assert worker.identity.names == {(b"sbc.example.com", 5061): b"sbc.example.com:5061"}
-    assert [each.name for each in worker.features[MediaAnchor].engines.sets[0].members] == [
+    assert [each.name for each in worker.features[MediaAnchor].relay_client.sets[0].members] == [
         "192.0.2.8:2223"
     ]
     assert worker.features[MediaAnchor].music == "/192.0.2.8:2223.wav"
@@ -933,7 +933,7 @@ def test_gateways_and_relays_from_tables_are_used_within_a_second(child, tmp_pat
             )
         child.config = config
         assert [*worker.features[Gateways].sources.addresses_by_name()] == ["a"]
-        assert [*worker.features[MediaAnchor].engines.members] == ["192.0.2.7:2223"]
+        assert [*worker.features[MediaAnchor].relay_client.members] == ["192.0.2.7:2223"]
         worker.features[MediaAnchor].playback_failed.add("192.0.2.7:2223")
         office.worker.gateways.tick()
         assert worker.features[MediaAnchor].playback_failed, (
@@ -964,7 +964,7 @@ def test_disabled_media_relay_is_unused_within_a_second(child, tmp_path):
         office.worker.loop.run_timers(worker.now + 1.0)
         used = {
             n: [e.name for e in each.members]
-            for n, each in worker.features[MediaAnchor].engines.sets.items()
+            for n, each in worker.features[MediaAnchor].relay_client.sets.items()
         }
         table, off = child.tables.gateways, []
         # disabled by another node
@@ -988,7 +988,7 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
         with office_with(child, tmp_path / "own", **sections) as office:
             worker = office.worker.worker
             child.tables.gateways.write_u32(
-                worker.features[MediaAnchor].engines.members[name].row, DOWN, 1
+                worker.features[MediaAnchor].relay_client.members[name].row, DOWN, 1
             )
             office.worker.loop.run_timers(worker.now + 1.0)
             ping, source = engine.recvfrom(999)
@@ -1000,7 +1000,7 @@ def test_media_relay_that_is_down_is_pinged(child, tmp_path, host):
             for fd, events in office.worker.poller.poll(20):
                 office.worker.on_socket_event(fd, events)
             assert not child.tables.gateways.read_u32(
-                worker.features[MediaAnchor].engines.members[name].row, DOWN
+                worker.features[MediaAnchor].relay_client.members[name].row, DOWN
             )
             for opened in office.worker.media_relay_sockets.by_descriptor.values():
                 opened.close()

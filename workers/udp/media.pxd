@@ -1,0 +1,11 @@
+cimport cython
+
+@cython.final
+cdef class MediaRelaySockets:
+    cdef object _watch_socket
+    cdef dict _by_relay_address
+    cdef readonly dict by_descriptor
+    cdef bytearray _buffer
+    cpdef send(self, str relay_address, bytes datagram)
+    @cython.locals(_=int, size=Py_ssize_t, p="const unsigned char *")
+    cpdef receive(self, object fd, object media, object core)
