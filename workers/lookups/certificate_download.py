@@ -7,9 +7,11 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Final
 
 import aiohttp
+from aiohttp.connector import Connection
 from yarl import URL
 
 from workers.lookups.certificate_urls import (
@@ -56,6 +58,27 @@ async def download_certificate(
     raise FetchError(problem)
 
 
+class _AbortingResponse(aiohttp.ClientResponse):
+    """A response that closes its connection at once when its `async with` block ends.
+
+    An orderly TLS shutdown waits for the server, which could then keep many of our sockets open.
+    """
+
+    _socket: socket.socket | None = None
+
+    async def start(self, connection: Connection) -> aiohttp.ClientResponse:
+        if connection.transport is not None:
+            self._socket = connection.transport.get_extra_info("socket")
+        return await super().start(connection)
+
+    async def wait_for_close(self) -> None:
+        # Not transport.abort(), which fails on a TLS transport that was closed twice.
+        if self._socket is not None:
+            with suppress(OSError):  # already closed
+                self._socket.shutdown(socket.SHUT_RDWR)
+        await super().wait_for_close()
+
+
 class RepositoryClient:
     """The DNS and HTTP client that downloads STIR/SHAKEN certificates.
 
@@ -70,6 +93,7 @@ class RepositoryClient:
                 limit=0, force_close=True, ssl=ssl.create_default_context()
             ),
             headers={"User-Agent": "sipherd", "Accept-Encoding": "identity"},
+            response_class=_AbortingResponse,
             auto_decompress=False,
             cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),

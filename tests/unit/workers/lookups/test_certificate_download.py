@@ -7,8 +7,11 @@ broken. The real HTTP client only ever gets the address of a test server on the 
 from __future__ import annotations
 
 import asyncio
+import select
+import socket
 import ssl
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pytest
@@ -165,6 +168,28 @@ def test_client_checks_the_tls_certificate(tmp_path, monkeypatch, name, is_trust
         else:
             with pytest.raises(ssl.SSLCertVerificationError):
                 get_from(repository, "/a", "https")
+
+
+def test_socket_is_closed_although_the_server_ignores_the_tls_shutdown(tmp_path, monkeypatch):
+    server_certificate, key = certificate(tmp_path, "cr.test")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(server_certificate, key)
+    monkeypatch.setenv("SSL_CERT_FILE", str(server_certificate))
+
+    def respond(listener: socket.socket) -> ssl.SSLSocket:
+        connection = tls.wrap_socket(listener.accept()[0], server_side=True)
+        connection.recv(4_096)
+        connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nfile")
+        return connection
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as server:
+        accepted = server.submit(respond, listener)
+        repository = SimpleNamespace(server_port=listener.getsockname()[1])
+        assert get_from(repository, "/a", "https") == b"file"
+        with accepted.result() as connection:
+            end_of_stream = select.poll()
+            end_of_stream.register(connection, select.POLLRDHUP)
+            assert end_of_stream.poll(10_000)
 
 
 class CacheUnderTest:
