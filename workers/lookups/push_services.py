@@ -77,12 +77,14 @@ class PushAuthToken:
             if time.monotonic() < self.failed_until:
                 raise ConnectionError("authentication at the push service failed")
             if not 0 <= now - self.created_at < life_s:  # the clock may have been set back
-                self.failed_until = time.monotonic() + TOKEN_RETRY_S  # cleared below on success
-                self.token, self.created_at = await self.create_token(int(now)), now
+                try:
+                    self.token, self.created_at = await self.create_token(int(now)), now
+                except BaseException:  # includes the cancellation of a push that has timed out
+                    self.failed_until = time.monotonic() + TOKEN_RETRY_S
+                    raise
                 self.renewal_backoff_s = (
                     min(max(1.0, 2 * self.renewal_backoff_s), TOKEN_LIFETIME_S) if refused else 0.0
                 )
-                self.failed_until = 0.0
             return self.token
 
 

@@ -10,6 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from struct import pack
+from types import SimpleNamespace
 from urllib.parse import parse_qs
 
 import jwt
@@ -21,6 +22,7 @@ from h2.connection import H2Connection
 from h2.events import DataReceived, RequestReceived, StreamEnded
 
 from proxy.features.lookups.http_lookup import PUSH_URL, HttpLookupRequest
+from workers.lookups import push_services
 from workers.lookups.process import HttpLookupService
 from workers.lookups.push_services import (
     PUSH_SERVICE_URLS,
@@ -285,6 +287,24 @@ def test_failed_token_request_is_not_repeated_for_each_push(play):
         assert len(fake.asked) == 1
 
     play(ask)
+
+
+def test_retry_delay_starts_when_a_slow_token_request_has_failed(monkeypatch):
+    clock = SimpleNamespace(now=0.0, time=time.time, monotonic=lambda: clock.now)
+    monkeypatch.setattr(push_services, "time", clock)
+    attempts = []
+
+    async def time_out(now):
+        attempts.append(now)
+        clock.now += 10
+        raise ConnectionError
+
+    async def send_pushes():
+        token = push_services.PushAuthToken(time_out)
+        await asyncio.gather(*(token.get() for _ in range(5)), return_exceptions=True)
+
+    asyncio.run(send_pushes())
+    assert len(attempts) == 1
 
 
 def test_token_renewals_are_limited_when_all_are_rejected(play):
