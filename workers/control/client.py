@@ -80,7 +80,7 @@ def _connect_and_send(folder: Path, request: bytes, deadline: float) -> socket.s
     while True:
         server = _connect(folder, min(deadline, time.monotonic() + STARTUP_GRACE_S))
         try:
-            server.sendall(request)
+            _send_request(server, request, folder, deadline)
             return server
         except BrokenPipeError:
             server.close()
@@ -89,6 +89,17 @@ def _connect_and_send(folder: Path, request: bytes, deadline: float) -> socket.s
         except BaseException:
             server.close()
             raise
+
+
+def _send_request(server: socket.socket, request: bytes, folder: Path, deadline: float) -> None:
+    """Send the whole request. Raise TimeoutError at the deadline or if the server is frozen."""
+    unsent = memoryview(request)
+    while unsent:
+        try:
+            unsent = unsent[server.send(unsent) :]
+        except TimeoutError:
+            if time.monotonic() >= deadline or _is_frozen(folder):
+                raise
 
 
 def _read_line(server: socket.socket, folder: Path, deadline: float) -> bytes:

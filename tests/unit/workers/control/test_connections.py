@@ -429,8 +429,11 @@ def test_client_waits_for_slow_response_and_fails_on_reset(tmp_path, log, monkey
         door.open(scenario)
 
 
-def test_long_request_is_sent_completely(tmp_path, log):
+def test_long_request_is_sent_completely_to_a_slow_server(tmp_path, log, monkeypatch):
+    monkeypatch.setattr("workers.control.client.LIVENESS_CHECK_S", 0.01)
+
     async def reply(stream: BufferedSocketStream) -> None:
+        await asyncio.sleep(0.05)
         await stream.send(b"[%d]\n" % (await stream.read_until(b"\n", MAX_LINE_BYTES)).count(b"x"))
 
     async def scenario() -> None:
