@@ -257,7 +257,7 @@ def constant_number(value: PythonExpression) -> int | None:
 
 def is_unsupported(value: PythonExpression) -> bool:
     """Return True for the placeholder that raises NotImplementedError when it is evaluated."""
-    return value.text.startswith("missing(")
+    return bool(re.fullmatch(rf"missing\((?:{STRING_REGEX})\)", value.text))
 
 
 def without_none(value: PythonExpression) -> PythonExpression:

@@ -31,7 +31,6 @@ from workers.convert.code import (
     constant_number,
     constant_value,
     is_side_effect_free,
-    is_unsupported,
     logical_and,
     logical_or,
     negate_expression,
@@ -157,8 +156,6 @@ def _compare_operands(
     right = (translate_number if is_numeric and not is_null else _translate_operand)(
         scope, value.right
     )
-    if unsupported := next(filter(is_unsupported, (left, right)), None):
-        return unsupported
     if is_null and sign in ("==", "eq", "ieq"):
         return build_null_test(left)
     if not scope.is_kamailio or _keyword_name(scope, value.left):

@@ -79,6 +79,8 @@ def _list_gaps(settings: SettingsBuilder, policy: str) -> list[str]:
     names_database = any(re.search("db_.*url|sqlcon", name) for name in settings.values)
     if _DATABASE_USE_PATTERN.search(policy) and not names_database:
         gaps.append(NOTE_NO_DATABASE)
+    if settings.values.keys() & {"topoh.so", "topos.so"} and "hide_topology(" not in policy:
+        gaps.append("Call request.hide_topology() in routing.py: the original hides every call.")
     if settings.get_setting("dialog", "cdr_file") and not _TRACKING_PATTERN.search(policy):
         gaps.append(NOTE_NO_TRACKED_CALLS)
     return gaps

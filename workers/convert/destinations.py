@@ -37,6 +37,7 @@ from workers.convert.code import (
 from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
 from workers.convert.layout import IfNode
+from workers.convert.mappings import SEVERITY_MINOR
 from workers.convert.scope import REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
 from workers.convert.transformations import build_substitution
 from workers.convert.value_runtime import number_of
@@ -232,6 +233,7 @@ def _convert_lookup(scope: TranslationScope, call: Call) -> PythonExpression:
         return FALSE
     at = 1 if scope.is_kamailio else 2
     given = f", {text_argument(scope, call, at).text}" if argument_text(scope, call, at) else ""
+    _stop_following_route(scope)
     scope.rc = PythonExpression("-1", INT) if given else LOOKUP_FAILURE_CODE
     if scope.modparam("registrar.append_branches") == "0":
         given += ", limit=1"
@@ -256,6 +258,8 @@ def _convert_registered(scope: TranslationScope, call: Call) -> PythonExpression
     """Translate `registered()`, which does not change the destination."""
     if _is_other_table(scope, call):
         return FALSE
+    if call.name == "reg_fetch_contacts" and "ulc(" in scope.script_text:
+        return reject_call(scope, call, "read the contacts from request.lookup(uri)")
     if argument_text(scope, call, 1):
         uri = text_argument(scope, call, 1).text
     elif scope.is_kamailio:
@@ -286,6 +290,8 @@ def emit_next_hop(
 ) -> None:
     """Emit `$du = code`, which also replaces a contact or gateway; null clears it."""
     is_null = code.kind == NONE or constant_value(code) == ""
+    if is_null:
+        _stop_following_route(scope)
     if is_null and not scope.may_hold(Fact.NEXT_HOP_SET):
         scope.skip("no next hop is set here")
     elif is_null and scope.may_hold(Fact.GATEWAY_IN_URI):
@@ -299,6 +305,14 @@ def emit_next_hop(
         if scope.may_hold(Fact.DYNAMIC_ROUTING):
             scope.add_report_note("the next hop replaces the gateway and its Request-URI")
         scope.add_facts(Fact.NEXT_HOP_SET, Fact.TARGET_CHANGED, removed=GATEWAY_FACTS)
+
+
+def _stop_following_route(scope: TranslationScope) -> None:
+    """Emit code for a statement that clears the next hop which `loose_route()` may have set."""
+    if scope.may_hold(Fact.ROUTE_FOLLOWED) and scope.context != REPLY_CONTEXT:
+        scope.emit_line("request.remove_routes()")
+        scope.add_report_note("further Route headers are removed, not only ignored", SEVERITY_MINOR)
+        scope.add_facts(removed=[Fact.ROUTE_FOLLOWED])
 
 
 def _read_next_hop(scope: TranslationScope, variable: ParsedVariable) -> PythonExpression:

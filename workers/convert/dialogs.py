@@ -67,6 +67,7 @@ def _convert_loose_route(scope: TranslationScope, call: Call) -> PythonExpressio
         scope.emit_guarded(
             PythonExpression("request.has_route", BOOL), 'request.values["destination"] = None'
         )
+    scope.add_facts(Fact.ROUTE_FOLLOWED)
     if scope.path.in_dialog:
         return PythonExpression("request.came_by_our_route", BOOL)
     if scope.context == REQUEST_CONTEXT:
@@ -205,6 +206,10 @@ def _create_dialog(scope: TranslationScope, flags: str) -> PythonExpression:
 
 def _convert_create_dialog(scope: TranslationScope, call: Call) -> PythonExpression:
     flags = argument_text(scope, call)
+    if flags.startswith("ka-") and not all(
+        scope.is_enabled(f"dialog.ka_{each}") for each in ("timer", "interval")
+    ):
+        return scope.skip("without ka_timer and ka_interval, Kamailio sends no keepalives")
     flags = {"ka-src": "P", "ka-dst": "p"}.get(flags) or re.sub("[^BPpRrE]", "", flags)
     return _create_dialog(
         scope, "" if "-" in argument_text(scope, call) and len(flags) > 1 else flags

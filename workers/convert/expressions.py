@@ -92,7 +92,7 @@ def translate_condition(scope: TranslationScope, value: Expression) -> PythonExp
     if not scope.is_kamailio:
         return _fold_truth(without_none(translate_value(scope, value)))
     number = translate_number(scope, value)  # so a non-numeric string is false
-    return number if is_unsupported(number) else build_integer_comparison(">", number, ZERO)
+    return build_integer_comparison(">", number, ZERO)
 
 
 def _is_condition(value: Expression) -> bool:

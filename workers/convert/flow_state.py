@@ -50,6 +50,7 @@ class Fact(StrEnum):
     SEND_SOCKET_SET = "the send socket is set"
     CONTACT_FIXED = "the original has put the source address into the Contact"
     ROUTE_UNCHECKED = "the script has neither followed nor removed a preloaded Route"
+    ROUTE_FOLLOWED = "loose_route() has made a further Route the next hop"
     CHANGES_APPLIED = "msg_apply_changes() has run"
     ACK_FOLLOWS = "the original routes the ACK for a 2xx along this path too"
 
@@ -190,7 +191,7 @@ def methods_tested_by_condition(value: Expression, defined: Mapping[str, str]) -
 
 
 _DIALOG_ROUTE_TESTS: Final = ("loose_route", "loose_route_mode", "topology_hiding_match")
-_METHOD_NAME_PATTERN: Final = re.compile(r" *[A-Z]+ *")
+_METHOD_NAME_PATTERN: Final = re.compile(r" *[A-Z][A-Z_-]* *")
 
 
 def _constant_text(value: Expression, defined: Mapping[str, str]) -> str:
@@ -217,7 +218,9 @@ def narrow_state_by_condition(
     if isinstance(test, Call) and test.name == "has_totag":
         return path.restricted_to(IN_DIALOG_MASK if test_result else ~IN_DIALOG_MASK)
     if isinstance(test, Call) and test.name in _DIALOG_ROUTE_TESTS and not test_result:
-        return path.with_facts(removed=[Fact.ACK_FOLLOWS])  # an ACK has its dialog's Route
+        return path.with_facts(
+            removed=[Fact.ROUTE_FOLLOWED, Fact.ACK_FOLLOWS]
+        )  # an ACK has a Route
     if isinstance(test, UnaryOperation) and test.operator == "!":
         return narrow_state_by_condition(path, test.operand, not test_result, defined)
     if isinstance(test, BinaryOperation) and test.operator == "!=":

@@ -141,7 +141,7 @@ sipherd remembers the source address of a party behind NAT, and sends requests t
     fix_nated_register handle_ruri_alias
 sipherd remembers the source address of a party behind NAT, and sends requests there | fix_contact
     fix_contact fix_nated_contact add_contact_alias set_contact_alias add_rcv_param (0|1)
-[nat] ping sends keepalives to all phones behind NAT | done
+[nat] ping sends keepalives only to registered contacts behind NAT | remark comfort
     nat_keepalive
 a test of Via, Contact and SDP | nat_test
     nat_uac_test client_nat_test (*)
@@ -160,7 +160,7 @@ request.anchor_media(relay_set=1) | media_set
     set_rtpengine_set rtpengine_use_set set_rtp_proxy_set (*)
 request.max_forwards | max_forwards
     mf_process_maxfwd_header maxfwd_process is_maxfwd_lt (*)
-sipherd rejects malformed messages before the policy runs | done
+sipherd has its own checks for malformed messages: see docs/migrate.md | done
     sanity_check sipmsg_validate (...)
 sipherd creates and ends transactions by itself | done
     t_newtran t_release t_drop_replies
@@ -375,7 +375,9 @@ request.send_request("NOTIFY", uri) | send_request
     uac_req_send
 a policy cannot send in-dialog requests of its own | missing calls
     t_uac_send dlg_bye dlg_terminate dlg_end_dlg dlg_req_within dlg_send_sequential
-    t_cancel_branches uac_reg_request_to
+    t_cancel_branches
+relay to the gateway with this registration: see docs/gateways.md | missing calls
+    uac_reg_request_to
 request.count("name") | count comfort
     update_stat ([A-Za-z][\w.-]*, \+?\d+)
 use the command ul_rm | missing calls

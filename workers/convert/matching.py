@@ -18,7 +18,6 @@ from workers.convert.code import (
     PythonExpression,
     as_str,
     constant_value,
-    is_unsupported,
     logical_or,
     quote_python_string,
     regex_literal,
@@ -66,8 +65,6 @@ def translate_regex_match(
 ) -> PythonExpression:
     """Translate `left =~ right`: a POSIX extended regular expression that ignores case."""
     pattern = translate_pattern(scope, scope.translate_as_value(right))
-    if is_unsupported(pattern) or is_unsupported(left):
-        return left if is_unsupported(left) else pattern
     source = script_constant_value(scope, right)
     if left.text.endswith(".status") and isinstance(source, str):
         return build_status_test(scope, left.text, source)

@@ -47,12 +47,17 @@ _NAT_TEST_NAMES: Final = {
     "diff-ip-src-contact": 1024,
     "diff-port-src-contact": 128,
 }
-# Flags of rtpengine that describe what sipherd does anyway, or that follow from the profile.
+# Flags of rtpengine that describe what sipherd does anyway, and what each media profile adds.
 _IMPLIED_FLAGS: Final = (
     r"replace-(?:origin|session-connection)|trust-address|sip-source-address|symmetric|force"
-    r"|ice=(?:remove|force)|dtls=(?:off|passive)|sdes-off|rtcp-mux-\w+|via-branch=\w+"
-    r"|generate-mid|record-call=(?:off|no)"
+    r"|via-branch=\w+|record-call=(?:off|no)"
 )
+_FLAGS_BY_PROFILE: Final = {
+    "": "ice=remove",
+    "rtp": "ice=remove|dtls=off|sdes-off|rtcp-mux[-=]demux",
+    "srtp": "ice=remove|dtls=off|rtcp-mux[-=]demux",
+    "webrtc": "ice=force|dtls=passive|sdes-off|rtcp-mux[-=](?:offer|require|accept)",
+}
 # Flags that `rtpengine_options()` understands, by the argument that they must give.
 _OPTION_FLAGS: Final = {
     "callee": r"(?:rtp/)?avp|s?rtp|rtp/savp|.*/savpf",
@@ -143,6 +148,8 @@ def _media_arguments(scope: TranslationScope, flags: str) -> list[str]:
         words = f"{words} {text}".replace(variable, "")
     options = rtpengine_options(words)
     known = [pattern for name, pattern in _OPTION_FLAGS.items() if name in options]
+    profiles = {rtpengine_options(each).get("callee", "") for each in words.split()}
+    known += [_FLAGS_BY_PROFILE[each] for each in profiles - {""} or [""]]
     understood = re.compile("|".join([_IMPLIED_FLAGS, *known]), re.I)
     if unknown := [each for each in dict.fromkeys(words.split()) if not understood.fullmatch(each)]:
         text = f"rtpengine flags {' '.join(unknown)} are not converted: see anchor_media()"

@@ -49,7 +49,13 @@ from workers.convert.scope import (
     REQUEST_CONTEXT,
     TranslationScope,
 )
-from workers.convert.variables import ParsedVariable, translate_format_string, translate_variable
+from workers.convert.variables import (
+    ParsedVariable,
+    parse_variable,
+    resolved_variable_name,
+    translate_format_string,
+    translate_variable,
+)
 
 _FAILURE_RESPONSE_CODE: Final = 'request.values["failure"]'
 _FAILURE_STATUS_CODE: Final = "failure(request).status"
@@ -240,7 +246,10 @@ def _emit_address_argument(scope: TranslationScope, call: Call) -> bool:
 def _emit_timeout_avps(scope: TranslationScope) -> None:
     for parameter, option in TIMEOUT_PARAMETERS.items():
         avp = scope.modparam(parameter)
-        if not avp or not scope.path.has_initial_invite or scope.script_text.count(avp) < 2:
+        avp = avp if avp.startswith("$") else avp and f"$avp({avp})"
+        if not avp or not (option or scope.path.has_initial_invite):
+            continue
+        if not scope.is_variable_assigned(resolved_variable_name(scope, parse_variable(avp))):
             continue
         seconds = as_int(translate_variable(scope, avp)).text
         if option:

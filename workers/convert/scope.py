@@ -21,6 +21,7 @@ from workers.convert.code import (
     TRUE,
     PythonExpression,
     is_side_effect_free,
+    is_unsupported,
     logical_and,
     negate_expression,
     quote_python_string,
@@ -366,9 +367,8 @@ class TranslationScope:
         Nothing is emitted if the expression has no side effects.
         """
         text = code.text if code.level < NOT_PRECEDENCE else code.text.removeprefix("not ")
-        missing = re.fullmatch(r"missing\((.*)\)", text)
-        if missing:
-            self.emit_line(f"raise NotImplementedError({missing[1]})")
+        if is_unsupported(PythonExpression(text)):
+            self.emit_line(f"raise NotImplementedError{text.removeprefix('missing')}")
         elif not is_side_effect_free(code):
             *before, last = split_outside_brackets(text, (" or ",))
             line = LineNode(re.sub(r"^\((\w+) := (.*)\)$", r"\1 = \2", last.removeprefix(" or ")))

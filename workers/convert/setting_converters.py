@@ -29,6 +29,12 @@ _ADVERTISED_ADDRESS_PATTERN: Final = re.compile(
     rf"\s(?:as|advertise)\s+[\"']?(?:{_TRANSPORT_PREFIX_REGEX})?(\[[^\]]+\]|[\w.-]+)(?::(\w+))?",
     re.IGNORECASE,
 )
+_LISTENER_PATTERN: Final = re.compile(
+    r"(?:([a-zA-Z_]+):+(?!\d+(?:\s|$)))?(\[[^\]]+\]|[^:\s\"']*)(?::(\w+))?"
+)
+_LISTENER_OPTION_PATTERN: Final = re.compile(
+    rf"{_ADVERTISED_ADDRESS_PATTERN.pattern}|\s(?:name|tag|use_(?:workers|children))\s+\S+", re.I
+)
 _LISTENER_SEPARATOR: Final = re.compile(
     rf"(?i)(?<!\sas)(?<!\sadvertise)(?<!\s)\s+[\"']?(?={_TRANSPORT_PREFIX_REGEX})"
 )
@@ -87,13 +93,15 @@ def _convert_listeners(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     for each in _LISTENER_SEPARATOR.split(value):
-        found = re.match(
-            r"(?:([a-zA-Z_]+):+(?!\d+(?:\s|$)))?(\[[^\]]+\]|[^:\s\"']*)(?::(\w+))?", each
-        )
+        found = _LISTENER_PATTERN.match(each)
         assert found is not None
-        kinds = (
-            [found[1].lower()] if found[1] else ["udp", "tcp"] if builder.is_kamailio else ["udp"]
+        if rest := _LISTENER_OPTION_PATTERN.sub("", each[found.end() :]).strip(" \t\"';"):
+            builder.record_verdict(VERDICT_NEEDS_DECISION, f"{rest} is not converted")
+        # Since OpenSIPS 2.1, each transport is a module, and a listener has only one.
+        has_both = builder.is_kamailio or (
+            name == "listen" and "proto_udp.so" not in builder.values
         )
+        kinds = [found[1].lower()] if found[1] else ["udp", "tcp"][: 1 + has_both]
         for kind in kinds:
             if kind not in TRANSPORTS:
                 builder.record_verdict(
@@ -120,6 +128,19 @@ def _listener_hosts(builder: SettingsBuilder, host: str) -> list[str]:
     return found or [LOOPBACK_ADDRESS if host == "localhost" else host]
 
 
+def _checked_port(builder: SettingsBuilder, text: str, default: str) -> str:
+    """Return a port, or `default` if there is none; report one that is invalid."""
+    if text.isdecimal() and 0 < int(text) < 65_536:
+        return text
+    if text:
+        builder.record_verdict(VERDICT_NEEDS_DECISION, f"{text} is not a port")
+    return default
+
+
+def _check_port(builder: SettingsBuilder, mapping: NameMapping, name: str, value: str) -> None:
+    _checked_port(builder, value, "")  # `SettingsBuilder.default_port` reads it
+
+
 def _convert_listener(
     builder: SettingsBuilder, kind: str, host: str, port: str, value: str
 ) -> None:
@@ -127,10 +148,7 @@ def _convert_listener(
     if not _is_unicast_ip(host):
         builder.record_verdict(VERDICT_NEEDS_DECISION, f"replace {host or '*'} with an IP address")
         host = LOOPBACK_ADDRESS
-    if not (port.isdecimal() and 0 < int(port) < 65_536):
-        if port:
-            builder.record_verdict(VERDICT_NEEDS_DECISION, f"{port} is not a port")
-        port = builder.default_port(kind)
+    port = _checked_port(builder, port, builder.default_port(kind))
     address = f"{host}:{port}"
     if any(each.partition("=")[0] == address for each in builder.get_list_setting("listen", kind)):
         return
@@ -138,7 +156,7 @@ def _convert_listener(
         builder.constants[f"listener {named[1]}"] = f"{kind}:{address}"
     outside = _ADVERTISED_ADDRESS_PATTERN.search(value)
     if outside and _is_unicast_ip(outside[1]) and (":" in host) == (":" in outside[1]):
-        address += f"={outside[1]}:{outside[2] if (outside[2] or '').isdigit() else port}"
+        address += f"={outside[1]}:{_checked_port(builder, outside[2] or '', port)}"
     elif outside:
         builder.record_verdict(
             VERDICT_NEEDS_DECISION, f"advertise an address of {host}'s family, not {outside[1]}"
@@ -198,8 +216,8 @@ def _convert_advertised_address(
     builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
 ) -> None:
     if name == "advertised_port":
-        return  # it is applied together with the address
-    if _is_unicast_ip(value):
+        builder.values[name] = _checked_port(builder, value, "5060")  # applied with the address
+    elif _is_unicast_ip(value):
         builder.advertised_hosts.append(f"[{value.strip('[]')}]" if ":" in value else value)
     else:
         builder.record_verdict(VERDICT_NEEDS_DECISION, f"replace {value} with an IP address")
@@ -544,6 +562,7 @@ CONVERTERS: Final[dict[str, Callable[[SettingsBuilder, NameMapping, str, str], N
     **dict.fromkeys(("table_name", "column_name"), _report_custom_table_name),
     **dict.fromkeys(("listener_option", "probe", "policy"), _ignore_setting),
     "set": lambda made, word, name, _: made.set_from_toml(word.sipherd_equivalent, name),
+    "port": _check_port,
     "listener": _convert_listeners,
     "websocket": _convert_websocket_listeners,
     "domain": _convert_domain,

@@ -26,9 +26,11 @@ from workers.convert.mappings import NameMapping, _parse_table
 SETTINGS: Final = """
 [listen] udp, tcp, tls, ws, wss | listener
     listen socket
-[listen] | listener_option
+[listen] | port
     port tls_port_no proto_udp.udp_port proto_tcp.tcp_port proto_tls.tls_port proto_ws.ws_port
-    proto_wss.wss_port disable_tcp disable_tls enable_tls
+    proto_wss.wss_port
+[listen] | listener_option
+    disable_tcp disable_tls enable_tls
 [listen] udp = ["a=b"] | advertised
     advertised_address advertised_port
 [node] domains | domain
@@ -98,6 +100,8 @@ SETTINGS: Final = """
     dialog.options_ping_interval dialog.ka_interval
 [dialog] reinvite_ping_interval | number
     dialog.reinvite_ping_interval
+[dialog] delete_delay | number
+    dialog.delete_delay
 [dialog] db_update_period | number
     dialog.db_update_period
 [dialog] cdr_file = "calls.jsonl" | set
@@ -149,7 +153,7 @@ routing.py | policy
     dialplan.attrs_pvar dispatcher.attrs_avp tm.disable_6xx_block
     drouting.gw_attrs_avp drouting.gw_id_avp uri.use_domain uri_db.use_domain speeddial.use_domain
     dispatcher.xavp_dst=_dsdst_
-    auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain
+    cfgutils.shvset auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain
 sipherd does the same | nothing
     auto_aliases=0 dns_use_search_list=1 check_via=0 enable_sctp=0 sip_warning=0 force_rport=1
     dialog.ka_interval=0 usrloc.cluster_mode=none
@@ -160,7 +164,7 @@ sipherd does the same | nothing
     tm.T2_timer=4000 tm.retr_timer1=500 tm.retr_timer2=4000
     rr.enable_double_rr=1 rr.add_username=0 registrar.case_sensitive=1
     registrar.gruu_enabled=0 registrar.method_filtering=1
-    registrar.min_expires_mode=0 usrloc.matching_mode=0 usrloc.desc_time_order=0 path.use_received=1
+    registrar.min_expires_mode=0 usrloc.matching_mode=0 usrloc.desc_time_order=0
     acc.early_media=0 acc.report_ack=0 acc.report_cancels=0 acc.detect_direction=0 acc.cdr_enable=0
     acc.cdr_log_enable=0 nathelper.ping_nated_only=1 nathelper.sipping_method=OPTIONS
     nat_traversal.keepalive_method=OPTIONS dispatcher.ds_ping_method=OPTIONS dialog.send_bye=0
@@ -176,13 +180,13 @@ tunes the old server's processes, memory, caches or database access | nothing
     open_files_limit tcp_children tcp_workers timer_workers async_workers auto_scaling_profile
     tcp_async tcp_poll_method tcp_rd_buf_size tls_max_connections use_dns_cache dns_cache_init
     dns_retr_no dns_retr_time max_while_loops pv_buffer_size shm_force_alloc mlock_pages
-    tm.wt_timer tm.delete_timer tm.timer_partitions usrloc.preload domain.db_mode sqlops.sqlres
+    tm.wt_timer tm.delete_timer tm.timer_partitions usrloc.preload domain.db_mode=1 sqlops.sqlres
     permissions.db_mode permissions.load_backends dialog.dlg_match_mode
     *.*hash_size *.fetch_rows *.*_procs htable.timer_interval *.enable_stats *.reload_delta mem*
     *.version_table *.skip_version_check db_*.*_interval db_*.*_queries db_*.*_threshold
     cachedb_local.cache_table_size cachedb_local.cache_clean_period uac_registrant.timer_interval
     tm.reparse_on_dns_failover dns rev_dns proto_*.*_max_msg_chunks dialog.db_fetch_rows
-    tls_threads_mode dialog.ka_timer
+    tls_threads_mode dialog.ka_timer db_max_async_connections exit_timeout async.workers
     dispatcher.ds_timer_mode uac.reg_timer_interval dispatcher.ds_hash_* auto_scaling_cycle
     rest_client.max_async_transfers rest_client.connect_poll_interval http_client.keep_connections
     dialog.wait_ack auth.force_stateless_reply tls.tls_force_run tls.ssl_*_buffers tls.session_cache
@@ -207,7 +211,7 @@ it limits how long pike remembers an idle address, not how long it blocks one | 
     pike.remove_latency
 no provisional response restarts the ring timeout: see docs/migrate.md | nothing
     tm.restart_fr_on_each_reply=0
-failed calls always get a CDR | nothing
+wherever calls get a CDR, failed calls get one too | nothing
     acc.failed_transaction_flag
 only affects functions that are reported wherever a route calls them | nothing
     avpops.avp_table exec.* cfgutils.initial_probability ndb_redis.server geoip2.path mmgeoip.*
@@ -253,6 +257,10 @@ sipherd has its own rules for this | missing comfort
     tm.cancel_b_method tm.ruri_matching tm.via1_matching websocket.cors_mode dialog.detect_spirals
     topology_hiding.force_dialog uac.force_dialog uac.reg_retry_interval drouting.persistent_state
     dispatcher.ds_latency_estimator_alpha nathelper.nortpproxy_str acc.cdr_start_on_confirmed
+`received` in an old Path is ignored, so phones behind NAT must register again | missing comfort
+    path.use_received
+sipherd caches the table: run `sipherd ctl domain_reload` after a change | missing comfort
+    domain.db_mode
 sipherd always compares the alias's domain | missing comfort
     alias_db.use_domain
 sipherd writes one CDR per call: see docs/billing.md | missing records
@@ -314,6 +322,8 @@ ORIGINAL_MODPARAM_DEFAULTS: Final = {
     "auth.algorithm": ("MD5", "MD5"),
     "pike.reqs_density_per_unit": ("30", "30"),
     "dispatcher.ds_ping_interval": ("0", "0"),
+    "domain.register_myself": ("0", None),
+    "domain.db_mode": (None, "0"),
     "tls.verify_certificate": ("0", None),
     "tls_mgm.require_cert": (None, "1"),
 }

@@ -69,7 +69,9 @@ class SettingsBuilder:
     def convert_global_settings(self, settings: list[GlobalSetting], routes_text: str) -> None:
         """Convert core settings, modules and their parameters, and report each line's result."""
         self.routes_text = re.sub(
-            r"(?<=avp\()\w+", lambda found: self.resolve_defines(found[0]), routes_text
+            r"(?<=avp\()\w+|(?<=flag\()[\s\"]*\w+\"?",
+            lambda found: self.resolve_defines(found[0]),
+            routes_text,
         )
         rows = [(each, *pair) for each in settings for pair in self._names_and_values(each)]
         self.values = {name: as_flag(value) for _, name, value in rows}
@@ -131,7 +133,9 @@ class SettingsBuilder:
         """Convert one setting of the current line by its row in setting_map.py."""
         word = find_setting(name, as_flag(value.rpartition("]")[2]))  # tls_mgm has `[domain]value`
         text, mode = word.sipherd_equivalent, word.conversion_mode
-        if mode == "nothing":
+        if mode == "set" and name.endswith("_flag") and not self._is_flag_set(value):
+            self.record_verdict(NOTHING_TO_DO, "no route sets this flag")
+        elif mode == "nothing":
             self.record_verdict(NOTHING_TO_DO, text)
         elif mode == "missing":
             self.record_verdict(VERDICT_NEEDS_DECISION, f"{name}: {text}", word.severity)
@@ -140,6 +144,9 @@ class SettingsBuilder:
                 VERDICT_CONVERTED, text if mode == "policy" else f"sipherd.toml, {text}"
             )
             CONVERTERS[mode](self, word, name, value)
+
+    def _is_flag_set(self, flag: str) -> bool:
+        return bool(re.search(rf"\bsetflag(?:\(\$|\s|\({re.escape(flag)}\b)", self.routes_text))
 
     def record_verdict(self, verdict: str, text: str, cost: str = SEVERITY_ROUTING) -> None:
         """Record in the conversion report how the current script setting was converted."""
@@ -179,8 +186,9 @@ class SettingsBuilder:
             kept.value.append(value)
 
     def find_file(self, name: str) -> Path | None:
-        """Find a file that the script names, at its path or next to the script; None if missing."""
-        places = self.folder / name, self.folder / Path(name).name
+        """Find a file that the script names, next to the script or at its path; None if missing."""
+        given, beside = self.folder / name, self.folder / Path(name).name
+        places = (beside, given) if Path(name).is_absolute() else (given, beside)
         for each in filter(os.path.isfile, places):
             return self.side_files.setdefault(name, each.absolute())
         return None

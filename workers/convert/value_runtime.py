@@ -248,7 +248,8 @@ def applied(request: sipherd.Request) -> Any:
 def credential(request: sipherd.Request, name: str) -> str | None:
     """Return a parameter of the digest credentials.
 
-    If they name several users, only the verified ones count; before authentication, none do.
+    If they name several users, only the verified ones count. Before authentication, the result is
+    then their whole text, which equals no user, and in which a filter still finds its pattern.
     """
     headers, user = request.received.headers, request.values.get("user")
     lines = headers.get_all("Proxy-Authorization") + headers.get_all("Authorization")
@@ -257,7 +258,7 @@ def credential(request: sipherd.Request, name: str) -> str | None:
     pairs = [pair for line in lines for pair in params_of(line[len("Digest") :], ",")]
     names = [value for key, value in pairs if key.lower() == "username"]
     if len(set(names)) != 1 or len(names) != len(re.findall(r"(?i)username\W*=", " ".join(lines))):
-        return None
+        return ", ".join(lines) or None
     found = {key.lower(): value for key, value in reversed(pairs)}
     found["user"], _, found["domain"] = found["username"].partition("@")
     return found.get(name)

@@ -47,6 +47,7 @@ from workers.convert.variables import (
 
 APPLY_CHANGES_CALLS_KEY: Final = "calls of msg_apply_changes()"
 _URI_USER_CODE_PATTERN: Final = re.compile(r"(\S+uri)\.user or None")
+_URI_HOST_CODE_PATTERN: Final = re.compile(r"(\S+uri)\.host")
 _CONTACT: Final = 'MESSAGE.headers.get("Contact", "")'
 _MESSAGE_VARIABLE_TABLE: Final = f"""
 str(MESSAGE.from_uri) | {STR} | fu from from.uri
@@ -179,9 +180,17 @@ def read_variable(scope: TranslationScope, text: str) -> PythonExpression:
         scope.script_text
     ):
         code = code._replace(text=f'uri_part(str({found[1]}), "user") or None')
+    if (found := _URI_HOST_CODE_PATTERN.fullmatch(code.text)) and _has_ipv6(scope.script_text):
+        code = code._replace(text=f'text_of(uri_part(str({found[1]}), "host"))')  # with brackets
     for change in named.transformations:
         code = translate_transformation(scope, text, code, change)
     return code
+
+
+@cache
+def _has_ipv6(script: str) -> bool:
+    """Return True if a script has an IPv6 listener."""
+    return bool(re.search(r"(?m)^\s*(?:listen|socket)\s*=.*\[", script))
 
 
 @cache

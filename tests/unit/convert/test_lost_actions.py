@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from sipherd.testing import PolicyKit
@@ -109,3 +111,33 @@ def test_wrong_passwords_are_counted_but_first_challenges_are_not(tmp_path):
     passwords = ["right", "right", "right", "wrong", "wrong", "right"]
     sent = [kit.request("MESSAGE", "sip:1@example.com", password=each)[-1] for each in passwords]
     assert [each.line[:3] for each in sent] == ["200", "200", "200", "407", "407", "403"]
+
+
+@pytest.mark.parametrize(
+    ("main", "code"),
+    [
+        ("if ($moon - $Ts > 120) exit;", ") - int(time.time()) > 120:"),
+        ('if ($moon =~ "a") exit;', '$moon"), "a"):'),
+        ('if (is_method("INFO")) { $avp(s:wait) = 3; t_relay(); }', '"response_timeout"'),
+        ("if (loose_route()) $du = $null; t_relay();", "request.remove_routes()"),
+        ('$ru = "sip:" + $fd;', 'uri_part(str(request.received.from_uri), "host")'),
+    ],
+)
+def test_policy_keeps_the_effect(tmp_path, main, code):
+    head = '#!KAMAILIO\nlisten=udp:[::1]\nmodparam("tm", "fr_timer_avp", "$avp(wait)")'
+    assert code in convert_text(tmp_path, f"{head}\nroute {{ {main} }}").files["routing.py"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "reported"),
+    [
+        ("SRTP ICE=force", "ICE=force"),
+        ("RTP/SAVPF ICE=remove", "ICE=remove"),
+        ("RTP/SAVP SDES-off", "SDES-off"),
+        ("RTP/SAVPF ICE=force SDES-off", ""),
+        ("RTP/AVP ICE=remove rtcp-mux-demux", ""),
+    ],
+)
+def test_media_flag_that_its_profile_contradicts_is_reported(tmp_path, flags, reported):
+    said = decisions(tmp_path, f'rtpengine_offer("{flags}"); t_relay();')
+    assert "".join(re.findall("flags (.*) are not converted", said)) == reported
