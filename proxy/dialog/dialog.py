@@ -51,6 +51,7 @@ from proxy.dialog.record import (
     read_leg_string,
 )
 from proxy.dialog.rejection_sources import REMOTE_SOURCES
+from proxy.dialog.replica import is_dialog_tombstone
 from proxy.dialog.states import (
     EVENT_COUNT,
     DialogEvent,
@@ -514,6 +515,8 @@ class Dialog:
         self.commit_failed = False
         if self.stamp == UNREPLICATED:
             return True
+        if self.encoded_record[AT_STATE] == DELETED and is_dialog_tombstone(self.encoded_record):
+            return True  # peers reject a tombstone with any field
         if self.pending_extensions is not None:
             for name, value in self.pending_extensions.items():
                 changed = mutable_copy_with_extension(draft, len(draft), name, value)  # type: ignore[arg-type]
