@@ -42,6 +42,11 @@ ZLIB_STORED_BLOCK_START: Final = b"\x78\x01\x01"  # the zlib header, and the fla
 ZLIB_STORED_BLOCK_HEADER_BYTES: Final = 7  # the start, the length, and its complement
 ADLER_MODULUS: Final = 65_521
 CHECKSUM_BYTES: Final = 4
+ZLIB_HEADER: Final = b"\x78\x01"
+EMPTY_FINAL_BLOCK: Final = b"\x03\x00"
+# Shared by all sessions, because creating a compressor costs more than compressing one. Its hash
+# table is small (memory level 5), because each flush clears it.
+_compressor = zlib.compressobj(1, zlib.DEFLATED, -zlib.MAX_WBITS, 5, zlib.Z_FIXED)
 
 
 class PartySdp:
@@ -219,10 +224,10 @@ def _compress(text: bytes) -> bytes:
     """Return `text` in zlib format. It compresses well, because a call's SDPs are similar."""
     if len(text) <= MAX_UNCOMPRESSED_BYTES:
         return _stored_block(text)
-    # With the default sizes, zlib would clear 128 kB of memory for each call.
-    window_bits = min(len(text).bit_length(), zlib.MAX_WBITS)
-    compressor = zlib.compressobj(1, zlib.DEFLATED, window_bits, window_bits - 7, zlib.Z_FIXED)
-    return compressor.compress(text) + compressor.flush()
+    # A full flush makes the next output independent of this text.
+    blocks = _compressor.compress(text) + _compressor.flush(zlib.Z_FULL_FLUSH)
+    checksum = zlib.adler32(text).to_bytes(CHECKSUM_BYTES, "big")
+    return b"".join([ZLIB_HEADER, blocks, EMPTY_FINAL_BLOCK, checksum])
 
 
 def _stored_block(text: bytes) -> bytes:

@@ -213,6 +213,14 @@ def test_sessions_are_exchanged_with_released_versions_in_zlib_format(size, is_c
     assert decode_media_session(zlib.compress(encode_pairs(pairs), 1)).sides[b"a"].received == sdp
 
 
+def test_compressed_session_does_not_refer_to_the_previous_one():
+    sdp = Random(1).randbytes(MAX_UNCOMPRESSED_BYTES // 2)
+    session = session_with(sides={b"a": PartySdp(sdp, sdp), b"b": PartySdp(sdp, sdp)})
+    for encoded in (session.encode(), session.encode()):
+        assert len(sdp) < len(encoded) < 2 * len(sdp)
+        assert state_of(decode_media_session(encoded)) == state_of(session)
+
+
 def test_unreadable_media_session_data_is_ignored():
     odd = encode_pairs([(b"\xff", b"1"), (b"group", b"\xff"), (b"engine", b"first")])
     for data in (b"not packed", zlib.compress(odd[:-1])):
