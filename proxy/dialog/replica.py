@@ -15,9 +15,10 @@ one dialog ID the time never changes.
 
 For the same INVITE, what a node has observed wins over what a node has inferred (outcome.py), even
 if the CDR of the inference has been written; a second CDR then supersedes it. Among equals, the
-record whose CDR is written wins, then the one whose CDR is being written. After that, version,
-owner and bytes decide as in other tables. A node that was partitioned while a call rang, and gave
-it up, cannot undo the answer that another node has seen.
+record whose CDR is written wins, then the one whose CDR is being written, then the one that a
+transfer has bridged. After that, version, owner and bytes decide as in other tables. A node that
+was partitioned while a call rang, and gave it up, cannot undo the answer that another node has
+seen.
 
 With anycast, two nodes may both have handled one INVITE. Their dialog IDs then have the same number
 and count as one call, and a ringing record wins over one without any response. If only the losing
@@ -169,6 +170,9 @@ def is_peer_record_newer(theirs: bytes, ours: bytes) -> bool:
     right = cdr_progress_rank(ours)
     if left != right:
         return left > right
+    is_other_owner = get_u16(theirs, AT_OWNER_NODE) != get_u16(ours, AT_OWNER_NODE)
+    if is_other_owner and _is_bridged(theirs) != _is_bridged(ours):
+        return _is_bridged(theirs)
     left = get_u64(theirs, AT_VERSION)
     right = get_u64(ours, AT_VERSION)
     if left != right:
@@ -178,6 +182,11 @@ def is_peer_record_newer(theirs: bytes, ours: bytes) -> bool:
     if left != right:
         return left > right
     return theirs > ours
+
+
+def _is_bridged(payload: bytes) -> bool:
+    """Return True if a transfer or parking has replaced a party of a call, for good."""
+    return len(read_extension(payload, b"joined")) > 0
 
 
 def _is_same_call(theirs: bytes, ours: bytes) -> bool:

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 
 from proxy.cluster.store import ExpiryCutoffs
 from proxy.dialog import layout as at
+from proxy.dialog.bridge import Bridge
 from proxy.dialog.deadlines import DialogTimerSettings
 from proxy.dialog.decoded import DialogRecord, Leg, decode, encode
 from proxy.dialog.dialog import Dialog
@@ -136,6 +137,8 @@ def test_different_records_have_different_stamps(a, b):
         (body(version=2), body(version=1)),
         (body(owner_node=2), body(owner_node=1)),
         (ended(version=2), body(version=1)),
+        # a node that missed a transfer has pinged the call since
+        (body(version=1, bridge_state=Bridge(b"to").encode()), body(version=2, owner_node=2)),
         # a node partitioned during ringing gave up the call after another node saw it answered
         (body(version=1), ended(version=2, answered_ms=0)),
         # the CDR is being written, so updates from a node unaware of that are ignored
