@@ -446,3 +446,16 @@ def test_call_that_has_ended_through_the_peer_stops_counting_after_a_ping(node: 
         node.takeover.store.profiles.count_dialogs(b"gateway", b"north", 0),
         node.dialog.is_live,
     ) == (0, True)
+
+
+# -- Ended calls ----------------------------------------------------------------------------------
+
+
+def test_outdated_fork_does_not_write_into_the_tombstone_of_its_call(node: Node) -> None:
+    node.ring("bob")
+    dialog, store = node.dialog, node.takeover.store
+    dialog.on_failure(486)
+    store.release_ended_dialog(node.key, dialog.stamp, dialog.encoded_record)
+    tombstone = node.dialog.encoded_record
+    node.hang_up()
+    assert node.dialog.encoded_record == tombstone
