@@ -5,11 +5,10 @@ from __future__ import annotations
 from proxy.core.context import WorkerContext
 from proxy.core.proxy_request import ProxyRequest
 from proxy.core.runner import Text
-from proxy.dialog.dialog import Dialog
-from proxy.dialog.profiles import BUILTIN_PROFILES
 from proxy.dialog.rejection_sources import LIMIT, OVERLOAD
 from proxy.dialog.rules import parse_dialog_flag_letters
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.limit_recheck import LimitRecheck
 from proxy.sip.grammar import as_bytes, as_text
 
 
@@ -56,21 +55,13 @@ def add_to_profile(request: ProxyRequest, name: Text, value: Text, limit: int | 
         dialog = request._dialog()
     if dialog is not None and (limit is None or limit > 0):
         joined: bool = dialog.join_profile(as_bytes(name), as_bytes(value), limit or 0)
-        if joined or (limit and _join_above_limit(dialog, as_bytes(name), as_bytes(value), limit)):
+        if joined:
             return True
+        recheck = request.worker.features.get(LimitRecheck)
+        if recheck is not None and limit:
+            recheck.on_limit_reached(request, as_bytes(name), as_bytes(value))
     request.refuser = LIMIT + as_bytes(name)
     return False
-
-
-def _join_above_limit(dialog: Dialog, name: bytes, value: bytes, limit: int) -> bool:
-    """Count a call in a full profile during a split brain, up to 1.5 times the limit, rounded up.
-
-    Some of the counted calls may have ended through the peer. A gateway's limit is never exceeded,
-    because the carrier enforces it, and the call can use the next gateway.
-    """
-    if name in BUILTIN_PROFILES or not dialog.store.is_split():
-        return False
-    return dialog.join_profile(name, value, limit + (limit + 1) // 2)
 
 
 def remove_from_profile(request: ProxyRequest, name: Text, value: Text) -> bool:

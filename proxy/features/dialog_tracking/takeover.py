@@ -39,6 +39,7 @@ from proxy.dialog.observations import apply_observation, is_observation, read_ob
 from proxy.dialog.record import dialog_key, read_dialog_string
 from proxy.dialog.states import DialogEvent, DialogState
 from proxy.features.dialog_tracking.call_tracker import CallTracker
+from proxy.features.dialog_tracking.limit_recheck import LimitRecheck
 from proxy.features.dialog_tracking.replay import MIN_TIMEOUT_S, CallReplay
 from proxy.features.dialog_tracking.ring_timeout import (
     RingTimeoutConfirmation,
@@ -117,6 +118,7 @@ class CallTakeover:
         self.probed_keys: set[bytes] = set()  # calls that were resumed again as a probe
         self.unknown_calls = UnknownCallFilter(self.worker, self.store)
         self.worker.features[UnknownCallFilter] = self.unknown_calls
+        self.worker.features[LimitRecheck] = LimitRecheck(self.calls)
         self.peer_state = PEERS_IN_SYNC
         self.rescan_at = inf
         self.cut_off_since = inf

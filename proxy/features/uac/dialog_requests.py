@@ -143,6 +143,8 @@ class InDialogSender:
             self.bridges.run_due_actions(dialog)
         elif record.next_check_at <= self.worker.wall:
             self._ping(dialog, pings_due(record, self.worker.wall, self.intervals))
+        elif not record.bridge_state and self.tracker.store.is_split():
+            self.probe_dialog(key)  # requested by `LimitRecheck`
 
     def _has_lost_bridged_call(self, dialog: Dialog) -> bool:
         """Return True if the call that `dialog` is bridged with has ended without ending it.

@@ -420,18 +420,36 @@ def enter_split_brain(node: Node) -> None:
     PeerSyncTimes(node.takeover.store.table).on_foreign_setup(node.takeover.store.wall_ms)
 
 
-def count_admitted_calls(node: Node) -> int:
-    sent = [
-        node.request("INVITE", "sip:bob@example.com", headers={"X-Limit": "1"}) for _ in range(5)
-    ]
-    return sum(len(requests(each)) for each in sent)
+def fill_limit(node: Node) -> None:
+    for _ in range(2):
+        (answer,) = responses(node.answer(node.dial("bob", Limit="1"), 200))
+        node.follow_up(answer, "ACK")
 
 
-def test_limit_has_a_margin_only_in_a_split_brain(node: Node) -> None:
-    node.cluster.set_peer_state(PEERS_AWAITED)
-    assert count_admitted_calls(node) == 2
+def retransmit_invite(node: Node) -> list[Sent]:
+    invite, source, listener = node._invites[-1]
+    return node._deliver(invite.data, source, listener)
+
+
+@pytest.mark.parametrize(("status", "expected"), [(481, [f"INVITE {BOB}"]), (200, ["486"])])
+def test_full_limit_is_checked_with_pings_in_a_split_brain(node: Node, status, expected) -> None:
+    fill_limit(node)
     enter_split_brain(node)
-    assert count_admitted_calls(node) == 1
+    pings = node.request("INVITE", "sip:bob@example.com", headers={"X-Limit": "1"})
+    assert summary(pings) == [f"OPTIONS {BOB}"] * 2
+    for ping in pings:
+        for ping_to_caller in node.answer(ping, status):
+            node.answer(ping_to_caller, status)
+    node.advance(1.5)
+    assert summary(retransmit_invite(node)) == expected
+
+
+def test_full_limit_rejects_at_once_if_the_peer_is_only_unreachable(node: Node) -> None:
+    fill_limit(node)
+    node.cluster.set_peer_state(PEERS_AWAITED)
+    assert summary(node.request("INVITE", "sip:bob@example.com", headers={"X-Limit": "1"})) == [
+        "486"
+    ]
 
 
 def test_call_that_has_ended_through_the_peer_stops_counting_after_a_ping(node: Node) -> None:

@@ -1,0 +1,71 @@
+"""Call limits in a split brain: checks the counted calls before a new one is rejected.
+
+Some of them may have ended through the unreachable peer. They are pinged, and the INVITE gets no
+response for a moment, so that its retransmission finds the corrected count.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from proxy.constants import LOCAL_LISTENER
+from proxy.dialog.fields import has_profile
+from proxy.dialog.profiles import BUILTIN_PROFILES
+from proxy.dialog.record import is_record_well_formed
+from proxy.dialog.record_wait import RecentMessages
+from proxy.limits.counters import DROP_REQUESTS
+
+if TYPE_CHECKING:
+    from proxy.core.proxy_request import ProxyRequest
+    from proxy.features.dialog_tracking.call_tracker import CallTracker
+
+MAX_WAIT_S: Final = 1.2  # the second retransmission, after 1.5 seconds, gets a response
+MIN_INTERVAL_S: Final = 0.1  # between two checks by one worker, because each scans all members
+MAX_PINGED_CALLS: Final = 100
+
+
+class LimitRecheck:
+    """One worker's checks of full dialog profiles."""
+
+    def __init__(self, calls: CallTracker) -> None:
+        self.calls = calls
+        self.store = calls.tracker.store
+        self.waiting = RecentMessages()
+        self.next_check_at = 0.0
+
+    def on_limit_reached(self, request: ProxyRequest, name: bytes, value: bytes) -> None:
+        """Ping the calls in a full profile and drop the INVITE, if the caller will retransmit it.
+
+        A full gateway is not checked, because the call can use the next one.
+        """
+        if name in BUILTIN_PROFILES or not self.store.is_split() or not _is_retransmitted(request):
+            return
+        worker, message = request.worker, request.message
+        first_seen = self.waiting.add((message.call_id, message.branch), worker.now)
+        if first_seen is None or worker.now - first_seen >= MAX_WAIT_S:
+            return
+        request.drop()
+        worker.counters.add(DROP_REQUESTS, 1)
+        if worker.now >= self.next_check_at:
+            self.next_check_at = worker.now + MIN_INTERVAL_S
+            for key in self._member_keys(name, value):
+                self.calls.bridges.notify_owning_worker(key)
+
+    def _member_keys(self, name: bytes, value: bytes) -> set[bytes]:
+        """Return the dialog keys of the calls in a profile."""
+        profiles = self.store.profiles
+        hashes = profiles.table.list_dialog_hashes(profiles.make_table_key(name, value))
+        return {
+            key
+            for key_hash in hashes[:MAX_PINGED_CALLS]
+            for key, record, _ in self.store.table.bucket_records(key_hash)
+            if is_record_well_formed(record) and has_profile(record, name, value)
+        }
+
+
+def _is_retransmitted(invite: ProxyRequest) -> bool:
+    """Return True if the caller sends over UDP and has had no response to its INVITE."""
+    if invite.source.transport or invite.context is not None or invite.is_resumed:
+        return False
+    server = invite.server
+    return server is None or not (server.datagram or server.listener == LOCAL_LISTENER)
