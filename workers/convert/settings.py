@@ -90,6 +90,8 @@ class SettingsBuilder:
         defaults["uac_registrant.db_url"] = self.values.get("db_default_url")
         if self.values.get("tls_mgm.verify_cert", "").endswith("0"):
             del defaults["tls_mgm.require_cert"]
+        if "myself" not in routes_text:
+            del defaults["domain.register_myself"]
         loads = {name: each for each, name, _ in rows}
         for name, default in defaults.items():
             load = loads.get(f"{name.partition('.')[0]}.so")

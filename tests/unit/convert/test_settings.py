@@ -68,6 +68,10 @@ def test_setting_is_converted(tmp_path, head, setting, value):
         ("socket=udp:10.0.0.1:$PORT as $HOST", ":$PORT as $HOST is not converted"),
         ("socket=udp:10.0.0.1 anycast", "anycast is not converted"),
         ("port=PORT", "PORT is not a port"),
+        (
+            KAMAILIO + 'loadmodule "domain.so"\nroute[A] { if (uri==myself) exit; }',
+            "register_myself",
+        ),
         (modparam("path.use_received", 1), "must register again"),
         ("listen=udp:10.0.0.1 as sip.example.com", "not sip.example.com"),
         ("children=2*4", "2*4 is not a number"),
