@@ -15,7 +15,7 @@ from proxy.dialog.states import DialogState
 from proxy.shm import layout
 from proxy.shm.continuity import complete_since_ms
 from proxy.shm.dialog_table import DialogTable
-from proxy.shm.words import get_u32, get_u64, put_u32
+from proxy.shm.words import get_u16, get_u32, get_u64, put_u32
 
 # Header words of the dialog table.
 _SYNCED_AT: Final = layout.CUSTOM_HEADER_OFFSET + 144
@@ -57,6 +57,18 @@ class PeerSyncTimes:
         """Return True if a call began before the nodes lost contact, so that peers have a copy."""
         synced_at: int = self._arena.u64(_SYNCED_AT)
         return get_u64(payload, at.AT_CREATED) < synced_at + OUTAGE_DETECTION_MS
+
+    def may_fail_again_on_peer(self, payload: bytes, node: int) -> bool:
+        """Return True if a failed call that `node` has set up may still be ringing for a peer.
+
+        A peer that takes it over gets the callee's failure response again, and writes a CDR with a
+        later end. That CDR is not delayed, because it is the only one if `node` has died.
+        """
+        if get_u64(payload, at.AT_ANSWERED) or get_u16(payload, at.AT_NODE) != node:
+            return False
+        synced_at: int = self._arena.u64(_SYNCED_AT)
+        ended_at = get_u64(payload, at.AT_ENDED)
+        return get_u64(payload, at.AT_CREATED) < synced_at < ended_at + OUTAGE_DETECTION_MS
 
     def is_long_outage(self, wall: int) -> bool:
         """Return True if the last synchronisation is older than at an ordinary failover."""

@@ -172,10 +172,14 @@ class DialogSweep:
     def _must_wait_for_peer(self, payload: bytes) -> bool:
         """Return True if an ended call's CDR must wait, because a peer may contradict it.
 
-        That applies to an inferred answer or end, and to all calls if the peer is known to be
-        handling calls too.
+        That applies to an inferred answer or end, to a failure that the peer may see again, and to
+        all calls if the peer is known to be handling calls too.
         """
         is_doubtful = self._has_seen_split or is_outcome_inferred(payload)
+        if not is_doubtful and self._sweeps_in_sync < SETTLING_SWEEPS:
+            is_doubtful = self._peer_sync.may_fail_again_on_peer(
+                payload, self.tracker.store.rules.node
+            )
         is_sealed = get_u32(payload, AT_FLAGS) & CDR_STARTED
         return is_doubtful and not is_sealed and self.is_waiting_for_peers
 

@@ -162,6 +162,21 @@ def test_call_is_billed_once_whichever_node_sees_each_message(
     assert "inferred" not in pair.cdrs[0]
 
 
+def test_failure_that_both_nodes_see_gets_one_cdr(pair):
+    """The callee repeats its response for the node that has taken the call over."""
+    pair.ring()
+    for node in pair.nodes:
+        PeerSyncTimes(node.table).on_synced(node.store.wall_ms, 0, 0)
+    pair.split()
+    for node in pair.nodes:
+        node.dialog().on_failure(486)
+        pair.wait(1)
+    pair.wait(10)
+    assert len(pair.cdrs) == 1
+    pair.heal(1, 12)
+    assert pair.billed() == [(486, 0.0)]
+
+
 @pytest.mark.parametrize("is_answered", [True, False])
 def test_timeout_on_a_node_that_is_cut_off_ends_no_call(pair, is_answered):
     pair.ring()
