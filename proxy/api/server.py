@@ -79,9 +79,14 @@ class Server(_Runner):
 
     def log(self, event: str, level: str = "info", **fields: object) -> None:
         """Write a log line; `event` is a constant phrase, and `fields` has the variable data."""
+        if self._is_logged(level):
+            getattr(self.worker.log, level)(event, **{**self.log_context(), **fields})
+
+    def _is_logged(self, level: str) -> bool:
+        """Return True if lines of `level` are logged; raise ValueError if it is unknown."""
         if level not in LOG_LEVELS:
             raise ValueError(f"level must be one of {', '.join(LOG_LEVELS)}, not {level}")
-        getattr(self.worker.log, level)(event, **{**self.log_context(), **fields})
+        return self.worker.log.is_level_enabled(level)
 
     def sleep(self, seconds: float) -> Awaitable[None]:
         """Suspend the policy for up to five minutes, without blocking the worker."""

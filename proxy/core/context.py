@@ -40,6 +40,9 @@ class EventLog(Protocol):
     def add_to_history(self, event: HistoryEvent) -> None:
         """Add an event to the history."""
 
+    def is_level_enabled(self, level: str) -> bool:
+        """Return True if lines of `level` are logged."""
+
     def debug(self, event: str, **fields: object) -> None:
         """Log at level debug."""
 

@@ -137,7 +137,10 @@ def _sdp_span(message: Message) -> tuple[int, int]:
     start, end = message.body_start, message.body_end
     if start == end:
         return start, end
-    kind, _, params = (message.header(CONTENT_TYPE) or b"").partition(b";")
+    content_type = message.header(CONTENT_TYPE) or b""
+    if content_type == SDP_CONTENT_TYPE:
+        return start, end
+    kind, _, params = content_type.partition(b";")
     kind = kind.strip().lower()
     if kind == SDP_CONTENT_TYPE or (
         not kind and message.data.startswith(SDP_FIRST_LINE, start, end)

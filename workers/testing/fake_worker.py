@@ -65,6 +65,10 @@ class RecordingLog:
         """Store a history event."""
         self.history_events.append(event)
 
+    def is_level_enabled(self, level: str) -> bool:
+        """Return True, because lines of all levels are stored."""
+        return True
+
     def debug(self, event: str, **fields: object) -> None:
         """Store a debug-level log line."""
         self.events.append(("debug", event, fields))

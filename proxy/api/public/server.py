@@ -87,6 +87,8 @@ class Server:
         Example:
             request.log("no gateway", level="warning", number=request.uri.user)
         """
+        if not self._runner._is_logged(level):
+            return
         for name, value in fields.items():
             if not isinstance(value, _LOGGED_AS_IS):
                 fields[name] = str(value)
