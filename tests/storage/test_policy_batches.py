@@ -6,6 +6,7 @@ import queue
 import threading
 import time
 from collections.abc import Iterator
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
@@ -13,8 +14,11 @@ import pytest
 
 from proxy.features.lookups.sql_query import encode_sql_query, encode_sql_write
 from proxy.limits.bounds import SQL_RESULT_BYTES
+from proxy.limits.counters import SQL_SLOW_QUERIES, SQL_TOTAL_QUERIES
+from proxy.limits.measures import TOTAL_COLUMNS
+from proxy.shm.process_table import ProcessTable
 from proxy.storage.queries import QueryKind, QueryStatus, StorageQuery
-from workers.storage import driver_statements, policy_sql_pool
+from workers.storage import database, driver_statements, policy_sql_pool
 from workers.storage.policy_sql import PolicySqlSession
 from workers.storage.policy_sql_pool import MAX_BATCH, SLOW_BATCH_S, PolicySqlJob, PolicySqlPool
 from workers.testing.fake_worker import RecordingLog
@@ -23,7 +27,8 @@ FAILED = QueryStatus.FAILED
 
 
 def make_pool(readers: list[PolicySqlSession]) -> PolicySqlPool:
-    child: Any = SimpleNamespace(log=RecordingLog())
+    slots = ProcessTable.create(None, 1, TOTAL_COLUMNS)
+    child: Any = SimpleNamespace(log=RecordingLog(), slot=0, tables=SimpleNamespace(slots=slots))
     handler: Any = None
     return PolicySqlPool(child, [each.database for each in readers], handler)
 
@@ -53,8 +58,8 @@ def url(sql_server) -> str:
 
 def test_values_cannot_end_a_statement_of_the_batch(url, run_batch):
     texts = ["a", "'; SELECT 'b", "\\'; SELECT 1; -- ", "%s %(v)s :v", "zoë"]
-    for database in (url, "sqlite://"):
-        assert run_batch([database], "SELECT :v AS v WHERE 7 % 4 = 3", texts) == [
+    for each_url in (url, "sqlite://"):
+        assert run_batch([each_url], "SELECT :v AS v WHERE 7 % 4 = 3", texts) == [
             each.encode() for each in texts
         ]
 
@@ -90,6 +95,19 @@ def test_a_batch_ends_at_its_time_limit_and_the_connection_recovers(mariadb, run
     found = run_batch(urls, "SELECT sleep(:v)", [0.15] * MAX_BATCH, 0.2)
     assert found[2:] == [QueryStatus.TOO_LATE] * (MAX_BATCH - 2)
     assert run_batch(urls, "SELECT :v", [7, 8]) == [b"7", b"8"]
+
+
+def test_each_execution_of_a_batch_is_counted(mariadb, monkeypatch):
+    monkeypatch.setattr(database, "SLOW_QUERY_S", -1.0)
+    log: Any = RecordingLog()
+    for url in (mariadb.url("batches"), "sqlite://"):
+        counters = ProcessTable.create(None, 1, TOTAL_COLUMNS).counters(0)
+        session = PolicySqlSession(url, log, True, partial(database.count_statement, counters))
+        session.query("SELECT :v", [{"v": 1}] * 3, 30.0, False, [])
+        with pytest.raises(database.SqlStatementRejected):
+            session.query("SELECT nothing", [{}], 30.0, False, [])
+        session.database.close()
+        assert (counters.get(SQL_TOTAL_QUERIES), counters.get(SQL_SLOW_QUERIES)) == (4, 4)
 
 
 def test_a_batch_fails_over_to_the_next_database(url, run_batch):

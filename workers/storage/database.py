@@ -236,8 +236,8 @@ class Database(MonitoredDatabase):
     def set_query_limits(self, connection: Connection, seconds: float, rows: int) -> None:
         """Make the database limit the run time of queries and, on MySQL, the rows returned."""
         until = time.monotonic() + seconds
-        driver: Any = connection.connection.driver_connection
-        if self.url.get_backend_name() == "sqlite":
+        if connection.dialect.name == "sqlite":
+            driver: Any = connection.connection.driver_connection
             driver.set_progress_handler(lambda: time.monotonic() > until, SQLITE_STEPS_PER_CHECK)
             return
         milliseconds = max(1, round(seconds * 1_000))
@@ -438,6 +438,13 @@ def redact_url(url: URL) -> str:
     """Render a URL for logging, without passwords, including those in query parameters."""
     hidden = [name for name in url.query if "passw" in name.lower()]
     return url.difference_update_query(hidden).render_as_string(hide_password=True)
+
+
+def count_statement(counters: Counters, started_at: float) -> None:
+    """Count a finished statement that bypassed SQLAlchemy and its event hooks."""
+    counters.add(SQL_TOTAL_QUERIES)
+    if time.monotonic() - started_at > SLOW_QUERY_S:
+        counters.add(SQL_SLOW_QUERIES)
 
 
 def install_statement_counters(counters: Counters, engines: Engine | type[Engine] = Engine) -> None:

@@ -5,7 +5,8 @@ SQLAlchemy's statement and result objects would cost several times as much as th
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from functools import lru_cache
 from typing import Any, Final
@@ -20,37 +21,36 @@ MAX_PIPELINED_BYTES: Final = 65_536  # far below the smallest `max_allowed_packe
 Values = dict[str, SqlParameterValue]
 ResultSet = tuple[Sequence[str], Iterable[Sequence[Any]]]  # column names, and rows as they arrive
 ResultSets = Generator[ResultSet, None, None]
+CountStatement = Callable[[float], None]  # called after each statement, with its start time
 
 
 def query_sqlite(
-    connection: Connection, statement: str, parameters: Sequence[Values]
+    connection: Connection, statement: str, parameters: Sequence[Values], count: CountStatement
 ) -> ResultSets:
     """Run a query once per set of values, and yield each result."""
-    driver: Any = connection.connection.driver_connection
+    driver: Any = connection.connection.dbapi_connection
     positional, names = _sqlite_template(statement)
     with closing(driver.cursor()) as cursor:
         for values in parameters:
-            arguments = (connection, cursor, statement, (), None, False)
-            connection.dispatch.before_cursor_execute(*arguments)  # counts the statement
+            started_at = time.monotonic()
             try:
                 cursor.execute(positional, [values[name] for name in names])
             finally:
-                connection.dispatch.after_cursor_execute(*arguments)
+                count(started_at)
             yield [column[0] for column in cursor.description], cursor
 
 
-def query_mysql(connection: Connection, statement: str, parameters: Sequence[Values]) -> ResultSets:
+def query_mysql(
+    connection: Connection, statement: str, parameters: Sequence[Values], count: CountStatement
+) -> ResultSets:
     """Run a query for several sets of parameter values in one round trip; yield each result.
 
     Only the leading sets may be run. The server stops at the first query that fails.
     """
-    driver: Any = connection.connection.driver_connection
+    driver: Any = connection.connection.dbapi_connection
     queries = _bind_values(driver, statement, parameters)
-    arguments = (connection, None, statement, (), None, False)
-    before = connection.dispatch.before_cursor_execute  # these two count the statement
-    after = connection.dispatch.after_cursor_execute
     for number in range(1, len(queries) + 1):
-        before(*arguments)
+        started_at = time.monotonic()
         try:
             if number == 1:
                 driver.query(b";".join(queries))
@@ -59,7 +59,7 @@ def query_mysql(connection: Connection, statement: str, parameters: Sequence[Val
             # A LIMIT in the statement overrides `sql_select_limit`, so rows must not be buffered.
             result = driver.use_result()
         finally:
-            after(*arguments)
+            count(started_at)
         try:
             yield [column[0] for column in result.describe()], _fetch_rows(result)
         except GeneratorExit:
@@ -115,7 +115,7 @@ def _sqlite_template(statement: str) -> tuple[str, list[str]]:
 def translating_driver_errors(connection: Connection) -> Iterator[None]:
     """Raise a driver's errors as SQLAlchemy would, so that they are classified alike."""
     dialect: Any = connection.dialect
-    driver: Any = connection.connection.driver_connection
+    driver: Any = connection.connection.dbapi_connection
     try:
         yield
     except dialect.loaded_dbapi.Error as error:

@@ -16,6 +16,7 @@ from workers.runtime.logs import Log
 from workers.storage.circuit_breaker import DatabaseUnavailable
 from workers.storage.database import Database, SqlStatementRejected
 from workers.storage.driver_statements import (
+    CountStatement,
     ResultSets,
     Values,
     query_mysql,
@@ -34,7 +35,10 @@ class PolicySqlSession:
     raises.
     """
 
-    def __init__(self, url: str, log: Log, reading: bool) -> None:
+    def __init__(
+        self, url: str, log: Log, reading: bool, count: CountStatement = lambda _: None
+    ) -> None:
+        self._count_statement = count
         self.database = Database(url, log, reading, runs_policy_sql=True)
         self._backend = self.database.url.get_backend_name()
         self._postgresql = None
@@ -94,7 +98,7 @@ class PolicySqlSession:
         if self._postgresql is not None:
             return self._postgresql.query(connection, statement, parameters, is_typed)
         run = query_sqlite if self._backend == "sqlite" else query_mysql
-        return run(connection, statement, parameters)
+        return run(connection, statement, parameters, self._count_statement)
 
     def _run(self, work: Callable[[Connection], Result]) -> Result:
         while True:

@@ -16,6 +16,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from math import ceil
 from typing import Final, NamedTuple
 
@@ -28,6 +29,7 @@ from workers.storage.database import (
     SqlStatementRejected,
     StatementTimeout,
     UnsupportedCharacters,
+    count_statement,
 )
 from workers.storage.policy_sql import PolicySqlSession, StatusAndRows
 from workers.storage.query_handlers import StorageQueryHandler
@@ -126,7 +128,8 @@ class PolicySqlPool:
         use_batch_scheduling()  # or else each result of a batch would preempt the database
         log = self.child.log
         urls = [each.url.render_as_string(hide_password=False) for each in self.databases]
-        readers = [PolicySqlSession(url, log, reading=True) for url in urls]
+        count = partial(count_statement, self.child.tables.slots.counters(self.child.slot))
+        readers = [PolicySqlSession(url, log, reading=True, count=count) for url in urls]
         writers = [PolicySqlSession(url, log, reading=False) for url in urls]
         mine = [each.database for each in readers + writers]
         databases = list(zip(mine, 2 * list(self.databases), strict=True))
