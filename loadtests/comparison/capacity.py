@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from dataclasses import replace
 from itertools import count
@@ -12,7 +13,7 @@ from statistics import median
 from typing import Any, Final
 
 from loadtests.comparison.deployment import Deployment, Services, SipherdDeployment
-from loadtests.comparison.rounds import count_failures, require_success
+from loadtests.comparison.rounds import WARMUP_S, count_failures, require_success
 from loadtests.comparison.rows import E164_PREFIX, ROWS
 from loadtests.nodes.servers import DOMAIN
 from loadtests.nodes.setups.settings import SUBSCRIBER_PREFIX
@@ -29,15 +30,22 @@ CALL_DURATION_S: Final = 0.1  # from ACK to BYE
 FULL_TABLES_GOAL: Final = 1.1  # the cost must not grow; rounds differ by about this much
 
 
-def find_sustained_rate(deployment: Deployment, seconds: float) -> int:
+def find_sustained_rate(start_server: Callable[[], Deployment], seconds: float) -> int:
     """Return the highest rate of calls at which none fails and hardly any is retransmitted.
 
-    The search starts at the rate with 64 calls in flight. Return 0 if no rate is sustained.
+    The search starts at the rate with 64 calls in flight. Return 0 if no rate is sustained. A
+    server that has been overloaded is replaced, because it may keep failing at any rate.
     """
+    deployment = start_server()
     busy = deployment.run_load(seconds)
     require_success(deployment, busy)
     rate, sustained, too_high = round(busy["per_second"]), 0, 0
+    is_sustained = True
     for _ in range(MAX_TRIALS):
+        if not is_sustained:
+            deployment.stop()
+            deployment = start_server()
+            deployment.run_load(WARMUP_S)
         run = deployment.run_load(TRIAL_ROUNDS * seconds, "-r", rate, "-H", CALL_DURATION_S)
         is_sustained = (
             not count_failures(run) and run["resent"] <= MAX_RETRANSMITTED_SHARE * run["done"]
@@ -55,6 +63,7 @@ def find_sustained_rate(deployment: Deployment, seconds: float) -> int:
             rate = (sustained + too_high) // 2
         else:
             break
+    deployment.stop()
     return sustained
 
 

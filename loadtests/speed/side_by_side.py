@@ -36,6 +36,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -124,17 +125,22 @@ class Comparison:
             earlier.exception()
         row, args = RATE_ROWS[name], self.args
         services = Services(row, folder, cleanup)
-        highest, servers = [], []
-        for kind in self.kinds:
-            deployment = kind(row, services, folder / f"{kind.title}-rate")
+        starts = count(1)
+
+        def start_server(kind: type[Deployment]) -> Deployment:
+            deployment = kind(row, services, folder / f"{kind.title}-{next(starts)}")
             deployment.start(cleanup)
-            highest.append(capacity.find_sustained_rate(deployment, args.seconds))
-            deployment.stop()
+            return deployment
+
+        highest = [
+            capacity.find_sustained_rate(partial(start_server, kind), args.seconds)
+            for kind in self.kinds
+        ]
+        servers = []
         if not min(highest):
             raise LoadFailed(f"a server sustained none of the rates that were tried: {highest}")
         for kind, rate in zip(self.kinds, highest, strict=True):
-            deployment = kind(row, services, folder / f"{kind.title}-latency")
-            deployment.start(cleanup)
+            deployment = start_server(kind)
             latency = capacity.measure_latency(
                 deployment, min(highest) // 2, args.rounds, 1.5 * args.seconds
             )

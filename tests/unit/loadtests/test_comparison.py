@@ -45,6 +45,8 @@ class SimulatedServer:
         ]
         self.cdrs += round(calls * self.cdrs_per_call)
         resent = calls if options and options[1] > self.highest_rate else 0
+        if resent:  # an overloaded server does not recover
+            self.highest_rate = 0
         return {"done": calls, "per_second": RATE, "resent": resent, **self.outcome}
 
     def cpu_seconds(self) -> float:
@@ -97,11 +99,14 @@ def test_server_that_saves_work_fails_the_row(clock, change, reason):
 
 @pytest.mark.parametrize("highest", [500, 990, 1_000, 1_300, 2_200])
 def test_search_ends_just_below_the_highest_rate(clock, highest):
-    server: Any = SimulatedServer(clock, "a", 40)
-    server.highest_rate = highest
+    def start_server() -> Any:
+        server = SimulatedServer(clock, "a", 40)
+        server.highest_rate = highest
+        return server
+
     assert (
         highest / capacity.RATE_RESOLUTION_FACTOR
-        <= capacity.find_sustained_rate(server, 2.0)
+        <= capacity.find_sustained_rate(start_server, 2.0)
         <= highest
     )
 
