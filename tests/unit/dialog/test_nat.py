@@ -61,6 +61,7 @@ def test_reachable_address_of_contact(contact, told, seen, reached):
         (SEEN, "203.0.113.7:1024;rport", "192.168.1.7", SEEN),
         (SEEN, "198.51.100.1", "198.51.100.1", SEEN),
         (SEEN, "198.51.100.1", "198.51.100.2", ""),
+        (SEEN, "Phone1.Example.NET", "phone1.example.net", SEEN),
         # sent by another proxy, not by a phone
         (SEEN, "203.0.113.7:1024 10.0.0.1", "10.0.0.1", ""),
         (SEEN_V6, "[2001:db8::5]:5060;rport", "[2001:db8::5]", SEEN_V6),
