@@ -18,8 +18,6 @@ cpdef bytes copy_with_extension(bytes payload, bytes name, bytes value)
 cpdef bytearray mutable_copy_with_extension(
     const unsigned char *p, Py_ssize_t size, bytes name, bytes value
 )
-@cython.locals(name=bytes, value=bytes)
-cpdef bytes copy_with_extensions(bytes payload, dict values)
 @cython.locals(p="const unsigned char *", at=Py_ssize_t, end=Py_ssize_t, following=Py_ssize_t)
 cpdef bint has_profile(bytes payload, bytes name, bytes value) except -1
 @cython.locals(end=Py_ssize_t, draft=bytearray)

@@ -53,13 +53,6 @@ def copy_with_extension(payload: bytes, name: bytes, value: bytes) -> bytes:
     return payload if draft is None else frozen_copy(draft)
 
 
-def copy_with_extensions(payload: bytes, values: dict[bytes, bytes]) -> bytes:
-    """Return a record with several extension fields set, or `payload` itself if none changes."""
-    for name, value in values.items():
-        payload = copy_with_extension(payload, name, value)
-    return payload
-
-
 def mutable_copy_with_extension(p: bytes, size: int, name: bytes, value: bytes) -> bytearray | None:
     """Return a mutable copy of the record `p` of `size` bytes with one extension field set.
 

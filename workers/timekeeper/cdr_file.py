@@ -113,9 +113,9 @@ class CdrFile:
 
     def _remember_written_cdrs(self, lines: list[bytes]) -> None:
         recent, order = self._recent_fingerprints, self._fingerprint_order
-        fingerprints = [_cdr_fingerprint(line) for line in lines]
-        recent.update(fingerprints)
-        order.extend(fingerprints)
+        written = [_cdr_fingerprint(line) for line in lines]
+        recent.update(written)
+        order.extend(written)
         for _ in range(len(order) - MAX_REMEMBERED_IDS):
             recent.discard(order.popleft())
 

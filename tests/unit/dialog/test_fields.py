@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from proxy.dialog import layout
 from proxy.dialog.decoded import DIALOG_LAYOUT, DialogRecord, Leg, decode, encode
-from proxy.dialog.fields import copy_with_extension, copy_with_extensions, read_extension
+from proxy.dialog.fields import copy_with_extension, read_extension
 from proxy.dialog.record import copy_with_dialog_string
 from proxy.dialog.replica import make_dialog_tombstone
 from proxy.errors import CorruptRecord
@@ -39,7 +39,8 @@ def test_changes_in_place_equal_changes_of_the_decoded_record(changes):
 
 def test_unchanged_fields_return_the_same_object():
     payload = copy_with_extension(encode(full()), b"number", b"+4930")
-    assert copy_with_extensions(payload, {b"number": b"+4930", b"absent": b""}) is payload
+    assert copy_with_extension(payload, b"number", b"+4930") is payload
+    assert copy_with_extension(payload, b"absent", b"") is payload
 
 
 def test_tombstone_with_a_length_but_no_data_has_no_fields():
