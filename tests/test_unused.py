@@ -18,11 +18,8 @@ ENTRIES = ["@command", "@at_once", "@model_validator", "@compiles"]  # called vi
 USED_ELSEWHERE = {
     "libraries and Python call them": {
         "_finalizer", "_warn_unawaited_coroutine", "cache_ok", "curve_publickey", "curve_secretkey",
-        "curve_server", "curve_serverkey", "describe", "field_title_should_be_set", "get_col_spec",
+        "curve_server", "curve_serverkey", "field_title_should_be_set", "get_col_spec",
         "inherit_cache", "isolation_level", "linger", "model_config", "num_tickets",
-    },
-    "methods of asyncio protocols": {
-        "buffer_updated", "connection_lost", "connection_made", "get_buffer", "sizehint",
     },
     "parameters of OpenSIPS commands": {
         "partition_name",
