@@ -18,6 +18,7 @@ from loadtests.nodes import counted_worker
 from loadtests.nodes.counted_worker import SDP, ValgrindCounter, WorkerBenchmark
 from loadtests.nodes.setups import settings
 from loadtests.nodes.setups.settings import PBX_ADDRESSES, SUBSCRIBER_PREFIX
+from proxy.dialog.clock_steps import SteadyClock
 from proxy.features.lookups.http_lookup import HttpLookupRequest, encode_http_result
 from proxy.features.lookups.typed_columns import column_to_typed_field
 from proxy.features.media.bencode import bencode_dumps, bencode_loads
@@ -84,6 +85,8 @@ class NodeBenchmark(WorkerBenchmark):
         levels = SharedLogLevels("warning")
         log = Log(LogStyle("counted", 0, False), levels, lambda line: bool(os.write(2, line)))
         tables = open_shared_tables(config, log)
+        if tables.dialogs is not None:  # or the fake clocks would count as a step of the real one
+            SteadyClock(tables.dialogs).start(counted_worker.WALL_MS, 0)
         bell = os.eventfd(0, os.EFD_NONBLOCK)
         shared = {
             **dict.fromkeys(("stream_tables", "clusterer_mailbox")),
