@@ -1,6 +1,6 @@
 cimport cython
 
-from proxy.transaction.timers cimport TimerOwner
+from proxy.transaction.timers cimport TimerOwner, Timers
 
 cdef class Pending(TimerOwner):
     cdef public bint in_progress
@@ -16,7 +16,7 @@ cdef class Pending(TimerOwner):
     cpdef on_timer(self, int timer, double now)
 
 cdef class PendingOperations:
-    cdef readonly object timers
+    cdef readonly Timers timers
     cdef readonly object counters
     cdef readonly int count
     cpdef bint start_operation(self, Pending pending, double seconds, double now) except *

@@ -2,7 +2,7 @@
 
 cimport cython
 
-from proxy.sip.grammar cimport word_at
+from proxy.sip.grammar cimport slice_equals, word_at
 from proxy.sip.message cimport Message
 from proxy.transaction.timers cimport TimerOwner
 

@@ -11,6 +11,7 @@ from proxy.sip.message import Message
 from proxy.transaction.timers import TimerOwner
 
 if not cython.compiled:
+    from proxy.sip.grammar import slice_equals
 
     def prefetch_bucket(places: list[TransactionEntry | None], at: int) -> None:
         """Prefetch a hash bucket into the CPU cache. Does nothing in pure Python."""
@@ -125,7 +126,7 @@ def server_transaction_key(request: Message) -> bytes:
 
 def has_magic_cookie(branch: bytes) -> bool:
     """Return True if a branch has the RFC 3261 magic cookie and is thus unique (§8.1.1.7)."""
-    return len(branch) > 7 and branch.startswith(BRANCH_COOKIE)
+    return len(branch) > 7 and slice_equals(branch, 0, 7, BRANCH_COOKIE)
 
 
 def _server_key(request: Message) -> bytes:

@@ -1,29 +1,39 @@
 cimport cython
 
 cdef double NEVER
+cdef int BLOCK_TIMERS
 
 cdef class TimerOwner:
     cpdef on_timer(self, int timer, double now)
 
 @cython.final
+cdef class TimerBlock:
+    cdef list owners
+    cdef int start, end
+    cdef double deadlines[128]
+    cdef int timer_ids[128]
+
+@cython.final
 cdef class TimerQueue:
-    cdef object entries
-    cdef double deadline, first_deadline
-    cdef list newest_entry
-    cdef Py_ssize_t fired
+    cdef double duration, first_deadline, fired_at, slack
+    cdef TimerBlock oldest, newest
+    cdef object later_blocks
+    @cython.locals(block=TimerBlock)
     cdef int start(self, double deadline, TimerOwner owner, int timer) except -1
-    @cython.locals(fired=int, waiting=list, at=Py_ssize_t, owner=TimerOwner)
+    @cython.locals(fired=int, block=TimerBlock, at=int, owner=TimerOwner, timer=int)
     cdef int fire_due(self, double now) except -1
+    @cython.locals(block=TimerBlock)
+    cdef _remove_first(self)
 
 @cython.final
 cdef class Timers:
-    cdef dict _queues
-    cdef list _queue_list
-    @cython.locals(queue=TimerQueue)
+    cdef list _queues
     cpdef start(self, double now, double duration, TimerOwner owner, int timer)
     @cython.locals(queue=TimerQueue)
     cpdef TimerQueue get_queue_for_duration(self, double duration)
     @cython.locals(queue=TimerQueue, earliest=double)
     cpdef object next_deadline(self)
+    @cython.locals(queue=TimerQueue, earliest=double)
+    cpdef double next_batch_at(self) except? -1
     @cython.locals(queue=TimerQueue, fired=int)
     cpdef int fire_due(self, double now) except -1

@@ -8,9 +8,14 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
-from typing import Any
+
+import cython
 
 NEVER = float("inf")
+BLOCK_TIMERS = 128
+# A queue that has just fired may wait this share of its duration, to fire its next timers together.
+SLACK_FRACTION = 0.02
+MAX_SLACK_S = 0.2
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,30 +35,41 @@ class TimerOwner:
         """Handle the expiry of the timer with ID `timer`."""
 
 
-class TimerQueue:
-    """A FIFO queue of the timers that have the same duration.
-
-    Timers started in the same loop iteration share one deadline and one entry.
-    """
+class TimerBlock:
+    """Storage for consecutive timers of one queue, so that starting a timer allocates nothing."""
 
     def __init__(self) -> None:
-        # (deadline, [owner, timer, owner, timer, ...])
-        self.entries: deque[tuple[float, list[Any]]] = deque()
-        self.deadline = NEVER  # deadline of the newest entry
-        self.first_deadline = NEVER  # of the oldest entry; read in every loop iteration
-        self.newest_entry: list[Any] = []
-        self.fired = 0  # list items of the first entry already processed
+        self.owners: list[TimerOwner | None] = [None] * BLOCK_TIMERS
+        if not cython.compiled:
+            self.deadlines, self.timer_ids = [0.0] * BLOCK_TIMERS, [0] * BLOCK_TIMERS
+        self.start = self.end = 0  # the range of the timers that have not fired yet
 
-    def start(self, deadline: float, owner: TimerOwner, timer: int) -> None:
+
+class TimerQueue:
+    """A FIFO queue of the timers that have the same duration."""
+
+    def __init__(self, duration: float) -> None:
+        self.duration = duration
+        self.oldest = self.newest = TimerBlock()
+        self.later_blocks: deque[TimerBlock] = deque()  # those after `oldest`
+        self.first_deadline = NEVER
+        self.slack = min(duration * SLACK_FRACTION, MAX_SLACK_S)
+        self.fired_at = -NEVER
+
+    def start(self, deadline: float, owner: TimerOwner, timer: int) -> int:
         """Schedule `owner.on_timer(timer, now)` for `deadline`."""
-        if deadline != self.deadline:
-            if self.deadline == NEVER:
-                self.first_deadline = deadline
-            self.deadline = deadline
-            self.newest_entry = []
-            self.entries.append((deadline, self.newest_entry))
-        self.newest_entry.append(owner)
-        self.newest_entry.append(timer)
+        block = self.newest
+        if block.end == BLOCK_TIMERS:
+            block = TimerBlock()
+            self.later_blocks.append(block)
+            self.newest = block
+        block.owners[block.end] = owner
+        block.deadlines[block.end] = deadline
+        block.timer_ids[block.end] = timer
+        block.end += 1
+        if self.first_deadline == NEVER:
+            self.first_deadline = deadline
+        return 0
 
     def fire_due(self, now: float) -> int:
         """Fire the timers that have expired, and return their number.
@@ -62,32 +78,37 @@ class TimerQueue:
         """
         fired = 0
         while self.first_deadline <= now:
-            waiting = self.entries[0][1]
-            while self.fired < len(waiting):
-                at = self.fired
-                self.fired = at + 2
-                owner = waiting[at]
-                owner.on_timer(waiting[at + 1], now)
-                fired += 1
-            self.entries.popleft()
-            self.fired = 0
-            if self.entries:
-                self.first_deadline = self.entries[0][0]
-            else:
-                self.first_deadline = self.deadline = NEVER
-                self.newest_entry = []  # drop the references to the timers' owners
+            block = self.oldest
+            at = block.start
+            owner, timer = block.owners[at], block.timer_ids[at]
+            self._remove_first()
+            assert owner is not None
+            owner.on_timer(timer, now)
+            fired += 1
+        self.fired_at = now
         return fired
 
+    def _remove_first(self) -> None:
+        block = self.oldest
+        block.owners[block.start] = None
+        block.start += 1
+        if block.start == block.end:
+            if block is self.newest:
+                block.start = block.end = 0
+                self.first_deadline = NEVER
+                return
+            block = self.oldest = self.later_blocks.popleft()
+        self.first_deadline = block.deadlines[block.start]
+
     def __len__(self) -> int:
-        return (sum(len(waiting) for _, waiting in self.entries) - self.fired) // 2
+        return len(self.later_blocks) * BLOCK_TIMERS + self.newest.end - self.oldest.start
 
 
 class Timers:
     """The timer queues of one process, on a monotonic clock that the caller supplies."""
 
     def __init__(self) -> None:
-        self._queues: dict[float, TimerQueue] = {}
-        self._queue_list: list[TimerQueue] = []
+        self._queues: list[TimerQueue] = []
 
     def start(self, now: float, duration: float, owner: TimerOwner, timer: int) -> None:
         """Call `owner.on_timer(timer, …)` once `duration` seconds have passed."""
@@ -95,26 +116,38 @@ class Timers:
 
     def get_queue_for_duration(self, duration: float) -> TimerQueue:
         """Return the queue for timers of this duration, creating it if needed."""
-        queue = self._queues.get(duration)
-        if queue is None:
-            queue = self._queues[duration] = TimerQueue()
-            self._queue_list.append(queue)
+        for queue in self._queues:
+            if queue.duration == duration:
+                return queue
+        queue = TimerQueue(duration)
+        self._queues.append(queue)
         return queue
 
     def next_deadline(self) -> float | None:
         """Return the earliest deadline of all timers, or None if there are none."""
         earliest = NEVER
-        for queue in self._queue_list:
+        for queue in self._queues:
             earliest = min(earliest, queue.first_deadline)
         return None if earliest == NEVER else earliest
+
+    def next_batch_at(self) -> float:
+        """Return the time at which an event loop should call `fire_due`; NEVER without timers.
+
+        That is the earliest deadline, delayed by the slack of a queue that has just fired. So a
+        dense series of timers costs few wake-ups, and a single timer is on time.
+        """
+        earliest = NEVER
+        for queue in self._queues:
+            earliest = min(earliest, max(queue.first_deadline, queue.fired_at + queue.slack))
+        return earliest
 
     def fire_due(self, now: float) -> int:
         """Fire all due timers and return their number."""
         fired = 0
-        for queue in self._queue_list:  # a callback may add a queue
+        for queue in self._queues:  # a callback may add a queue
             if queue.first_deadline <= now:
                 fired += queue.fire_due(now)
         return fired
 
     def __len__(self) -> int:
-        return sum(len(queue) for queue in self._queue_list)
+        return sum(len(queue) for queue in self._queues)

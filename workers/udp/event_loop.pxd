@@ -56,11 +56,14 @@ cdef class WorkerEventLoop:
     cdef double cpu_time_at_full_batch
     cdef public dict neighbours
     cdef public list ready_neighbour_sockets
+    cdef readonly dict readable_handlers
+    cdef list ready_handlers
     @cython.locals(ready=list, now=double, is_due=bint)
     cpdef list run_until_event(self, object poll, double checked_at)
     @cython.locals(batch=list, count=Py_ssize_t, more=bint, handed_in=list, stalled_s=double,
                    received_ns="long long", handed_ns="long long", finished_at=double)
     cpdef bint run_iteration(self) except *
+    cdef _run_ready_handlers(self)
     @cython.locals(pongs=Py_ssize_t)
     cdef _plan_keepalive_batching(self, Py_ssize_t count, bint has_backlog)
     @cython.locals(count=Py_ssize_t, received=Py_ssize_t, now=double, max_wait_ns="long long",
@@ -84,8 +87,9 @@ cdef class WorkerEventLoop:
     cpdef send_outbox(self)
     @cython.locals(transaction=Transaction)
     cpdef on_send_failures(self, list failed)
-    @cython.locals(ready=list, others=list, event=tuple)
     cpdef list wait_for_events(self, object poll)
-    @cython.locals(wait=double, now=double, due_at=double)
+    @cython.locals(others=list, event=tuple)
+    cdef list _take_events(self, list ready)
+    @cython.locals(wait=double, now=double)
     cpdef double poll_timeout_s(self) except *
 

@@ -89,6 +89,9 @@ class WorkerEventLoop:
         self.neighbours: dict[int, DatagramSocket] = {}
         # the next worker's sockets that were found readable
         self.ready_neighbour_sockets: list[DatagramSocket] = []
+        # by descriptor: called in the iteration after epoll has found it readable
+        self.readable_handlers: dict[int, Callable[[], None]] = {}
+        self.ready_handlers: list[Callable[[], None]] = []
         self.guard: FloodGuard | None = None
         # timeout checks, called with the current time
         self.timeout_checks: list[Callable[[float], None]] = []
@@ -130,7 +133,7 @@ class WorkerEventLoop:
             if is_due and (self.has_backlog or not self.inbox.is_empty):
                 # Under overload the queues never empty, so epoll would never be polled.
                 self.next_busy_poll_at = now + BUSY_POLL_INTERVAL_S
-                ready = poll(0, MAX_EPOLL_EVENTS)
+                ready = self._take_events(poll(0, MAX_EPOLL_EVENTS))
             if ready:
                 return ready
             self.run_iteration()
@@ -160,7 +163,7 @@ class WorkerEventLoop:
         self._report_queue_delay(received_ns)
         if (
             count
-            and not (batch or handed_in)
+            and not (batch or handed_in or self.ready_handlers)
             and self.worker.now < self.timers_run_at + TIMER_SLACK_S
         ):
             self.last_received_at = self.last_iteration_at
@@ -169,6 +172,8 @@ class WorkerEventLoop:
             self._plan_keepalive_batching(count, more)
             return more  # only keepalive responses or handed-off datagrams: nothing to do
         self.timers_run_at = self.worker.now
+        if self.ready_handlers:
+            self._run_ready_handlers()
         if handed_in:
             self.traffic.count_received(handed_in)
             self.core.receive_batch(handed_in)
@@ -187,6 +192,14 @@ class WorkerEventLoop:
             self.traffic.record_latency(self.waited_ns, int((finished_at - self.worker.now) * 1e9))
         self._adapt_batch_size(self.backlog_ns > 0)
         return more
+
+    def _run_ready_handlers(self) -> None:
+        """Call the handlers of readable descriptors; an exception affects only one handler."""
+        while self.ready_handlers:
+            try:
+                self.ready_handlers.pop()()
+            except Exception as error:  # noqa: BLE001 - one call must not end a worker
+                self.core.log_internal_error(error)
 
     def _plan_keepalive_batching(self, count: int, has_backlog: bool) -> None:
         """Decide whether the worker may sleep briefly so that NAT keepalive responses accumulate.
@@ -306,7 +319,8 @@ class WorkerEventLoop:
         it.
         """
         try:
-            self.layer.timers.fire_due(now)
+            if now >= self.layer.timers.next_batch_at():
+                self.layer.timers.fire_due(now)
             if self.resolver.active_lookups or self.resolver.lookups_by_query:
                 self.resolver.process_timeouts()
             if now >= self.next_timeout_check_at:
@@ -356,7 +370,7 @@ class WorkerEventLoop:
             if transaction is not None:
                 try:
                     self.layer.run_transition(transaction, TRANSPORT_ERROR, None, self.worker.now)
-                except Exception as error:  # noqa: BLE001 - as in let_time_pass
+                except Exception as error:  # noqa: BLE001 - as in run_timers
                     self.core.log_internal_error(error)
 
     def describe_send_failure(self, address: Address, listener: int) -> str:
@@ -376,6 +390,10 @@ class WorkerEventLoop:
         ready = poll(self.poll_timeout_s(), MAX_EPOLL_EVENTS)
         self.max_sleep_s = _IDLE_SECONDS
         self.inbox.cancel_wakeup_request()
+        return self._take_events(ready)
+
+    def _take_events(self, ready: list[Event]) -> list[Event]:
+        """Note which of this loop's descriptors are readable; return the other events."""
         self.ready_sockets = []
         others: list[Event] = []
         for event in ready:
@@ -387,6 +405,8 @@ class WorkerEventLoop:
                 self.counters.add(INBOX_WAKEUPS, 1)
             elif fd in self.neighbours:
                 self.ready_neighbour_sockets.append(self.neighbours[fd])
+            elif fd in self.readable_handlers:
+                self.ready_handlers.append(self.readable_handlers[fd])
             else:
                 others.append(event)
         return others
@@ -399,9 +419,6 @@ class WorkerEventLoop:
         now = time.monotonic()
         if wait > _IDLE_SECONDS:
             wait = min(wait, self.next_second_tick_at - now)
-        deadline = self.layer.timers.next_deadline()
         # delay timers slightly: a message will probably wake the worker anyway
-        if deadline is not None:
-            due_at = deadline
-            wait = min(wait, max(due_at - now, TIMER_SLACK_S))
+        wait = min(wait, max(self.layer.timers.next_batch_at() - now, TIMER_SLACK_S))
         return max(wait, 0.0)

@@ -487,3 +487,15 @@ def test_dns_queries_are_expired_only_while_any_is_pending(loop):
         loop.run_timers(2.0)
         waits.clear()
     assert len(expired) == 2
+
+
+def test_handler_runs_once_after_its_descriptor_was_readable(loop, world):
+    calls: list[float] = []
+    good, bad, other = (loop.wake_fd + n for n in (1, 2, 3))
+    loop.readable_handlers.update({good: lambda: calls.append(loop.worker.now), bad: lambda: 1 / 0})
+    events = [(fd, select.EPOLLIN) for fd in (good, bad, other)]
+    assert loop.wait_for_events(lambda timeout, most: events) == events[2:]
+    loop.run_iteration()
+    assert calls == [loop.worker.now]
+    loop.run_iteration()
+    assert len(calls) == loop.counters.get(ids.INTERNAL_ERRORS) == 1
