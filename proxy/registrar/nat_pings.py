@@ -152,6 +152,7 @@ class NatPingScheduler:
     def _ping_until(
         self, end: int, now: int, interval: int, call_id: bytes, pings: list[NatPing]
     ) -> None:
+        self.bucket = self.table.next_used_bucket(self.bucket, end)
         while self.bucket < end:
             for aor, payload in self.table.scan_bucket(self.bucket):
                 at = HEADER_BYTES
@@ -159,7 +160,7 @@ class NatPingScheduler:
                     if self._needs_ping(payload, at, now, interval):
                         self._ping(aor, payload, at, now, call_id, pings)
                     at += BINDING_BYTES
-            self.bucket += 1
+            self.bucket = self.table.next_used_bucket(self.bucket + 1, end)
 
     def _needs_ping(self, payload: bytes, at: int, now: int, interval: int) -> bool:
         """Return True if this node must send NAT keepalive pings to the binding at offset `at`.

@@ -29,6 +29,7 @@ cdef class HashChains:
     cpdef uint32_t hash_key(self, bytes key)
     cpdef size_t stripe_lock_offset(self, uint32_t hash32)
     cpdef size_t bucket_head_offset(self, uint32_t hash32)
+    cpdef uint32_t next_used_bucket(self, uint32_t start, uint32_t end) except? 0
     cpdef int lock_stripe(self, uint32_t stripe) except -1
     cpdef int recover_stripe(self, uint32_t stripe) except -1
     @cython.locals(at="size_t", link_at="size_t", steps="uint32_t", key_length="size_t")

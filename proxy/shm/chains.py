@@ -78,6 +78,12 @@ class HashChains:
         """Return the offset of the link to the first record in the bucket of a key hash."""
         return self.buckets_at + (hash32 & self.bucket_mask) * 4
 
+    def next_used_bucket(self, start: int, end: int) -> int:
+        """Return the first bucket in `range(start, end)` that has a record; else `end`."""
+        while start < end and not self.slabs.follow_link(self.bucket_head_offset(start)):
+            start += 1
+        return start
+
     def lock_stripe(self, stripe: int) -> int:
         """Lock a stripe (a group of buckets that share one lock), or raise LockTimeout.
 
