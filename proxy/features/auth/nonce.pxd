@@ -16,6 +16,7 @@ cdef extern from *:
 
 cdef Py_ssize_t _NONCE_BYTES
 cdef long long _MAX_CLOCK_SKEW_MS
+cdef unsigned long long _PAGE_MASK, _NONCES_PER_PAGE_VISIT
 cdef SipHash _mac_hasher
 
 
@@ -27,10 +28,12 @@ cdef class DigestNonceIssuer:
     cdef public long long lifetime_ms
     cdef public bint binds_source
     cdef readonly unsigned long long node
-    cdef unsigned long long _issued_count
+    cdef unsigned long long _issued_count, _page_bits
 
-    @cython.locals(head=bytes, serial="unsigned long long")
+    @cython.locals(head=bytes)
     cpdef bytes generate(self, unsigned long long now_ms, bytes realm, int algorithm, bytes source)
+    @cython.locals(serial="unsigned long long")
+    cdef unsigned long long _new_serial(self, unsigned long long now_ms) except? 0
     @cython.locals(head=bytes)
     cpdef long long verified_issue_time_ms(
         self, bytes nonce, bytes realm, int algorithm, bytes source

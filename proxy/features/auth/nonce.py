@@ -21,6 +21,8 @@ NONCE_BYTES = 44
 MAX_CLOCK_SKEW_MS = 10_000  # tolerated clock skew between nodes
 _NONCE_BYTES = NONCE_BYTES
 _MAX_CLOCK_SKEW_MS = MAX_CLOCK_SKEW_MS
+_PAGE_MASK = 0xFFFF << 3  # a page of `NonceTable` has eight sets
+_NONCES_PER_PAGE_VISIT = 8
 _mac_hasher = SipHash()
 
 if not cython.compiled:
@@ -52,16 +54,30 @@ class DigestNonceIssuer:
         self.lifetime_ms = lifetime_ms
         self.binds_source = binds_source
         self.node = node  # this node's ID if its nonces can reach other nodes, else 0
-        self._issued_count = 0
+        self._issued_count = self._page_bits = 0
 
     def generate(self, now_ms: int, realm: bytes, algorithm: int, source: bytes) -> bytes:
         """Return a new nonce for a realm and algorithm."""
-        self._issued_count += 1
-        serial = siphash(self.key0, self.key1, now_ms, b"%d %d" % (self.origin, self._issued_count))
+        head = slice_bytes(hex_digits(now_ms, 16), 4, 16) + hex_digits(self._new_serial(now_ms), 16)
+        return head + hex_digits(self._mac(head, realm, algorithm, source), 16)
+
+    def _new_serial(self, now_ms: int) -> int:
+        """Return a pseudorandom serial number.
+
+        Its low bits select a set of the nonce table. A few consecutive nonces share the bits that
+        select the memory page, because writing to a page that is not dirty yet costs a page fault.
+        """
+        _mac_hasher.reset_with_key(self.key0, self.key1, False)
+        _mac_hasher.add_number(now_ms)
+        _mac_hasher.add_number(self.origin)
+        _mac_hasher.add_number(self._issued_count)
+        serial = _mac_hasher.finalize()
         if self.node:
             serial = self.node << 48 | serial >> 16
-        head = slice_bytes(hex_digits(now_ms, 16), 4, 16) + hex_digits(serial, 16)
-        return head + hex_digits(self._mac(head, realm, algorithm, source), 16)
+        if self._issued_count % _NONCES_PER_PAGE_VISIT == 0:
+            self._page_bits = serial & _PAGE_MASK
+        self._issued_count += 1
+        return serial & ~_PAGE_MASK | self._page_bits
 
     def verified_issue_time_ms(
         self, nonce: bytes, realm: bytes, algorithm: int, source: bytes

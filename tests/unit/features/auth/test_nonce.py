@@ -113,3 +113,11 @@ def test_retransmission_hash_covers_every_byte():
     assert here.retransmission_hash(bytes(data), source) == nonces().retransmission_hash(
         data, source
     )
+
+
+@pytest.mark.parametrize("node", [0, 7])
+def test_consecutive_nonces_share_a_page_of_the_table_and_use_all_sets(node):
+    issuer = nonces(node=node)
+    sets = [nonce_serial(issuer.generate(NOW, REALM, 3, b"")) % 128 for _ in range(4_000)]
+    assert all(len({each // 8 for each in sets[at : at + 8]}) == 1 for at in range(0, 4_000, 8))
+    assert len(set(sets[::2])) == 128  # even if only one of two offered algorithms is used
