@@ -14,7 +14,7 @@ cdef class ScriptTable:
     cdef readonly object _default_ttl_s, _context
     @cython.locals(view=ScriptTable)
     cpdef ScriptTable with_write_hook(self, object before)
-    cdef object _expiry_ms(self, object seconds)
+    cdef object _expiry_ms(self, object seconds, object now_ms)
     @cython.locals(name=bytes)
     cdef bytes _storage_key(self, object key)
     @cython.locals(name=bytes, before=ScriptRecord, after=ScriptRecord)
@@ -22,7 +22,10 @@ cdef class ScriptTable:
 
 cpdef ScriptRecord decode_or_empty(bytes body)
 cdef object _validate_number(object value)
-@cython.locals(record=ScriptRecord)
+cdef bint _commit(
+    SharedHashTable records, bytes name, unsigned long long stamp, ScriptRecord record, bytes body,
+    object counters,
+) except -1
 cpdef bint commit_with_eviction(
     SharedHashTable records, bytes name, unsigned long long stamp, bytes body, object counters
 ) except -1

@@ -89,22 +89,16 @@ class ScriptTable:
 
     def set(self, key: Text, value: Text | int, seconds: float | None = None) -> None:
         """Store a text or an integer; `seconds` overrides the table's default lifetime."""
-        kept, ends_ms, now_ms = (
-            validate_value(value),
-            self._expiry_ms(seconds),
-            self._context.now_ms(),
-        )
+        now_ms = self._context.now_ms()
+        kept, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
         self._update_record(
             key, lambda record, mark: record.with_value(kept, ends_ms, mark, now_ms)
         )
 
     def setdefault(self, key: Text, value: Text | int, seconds: float | None = None) -> Value:
         """Return the value of `key`, first storing `value` if absent; atomic across workers."""
-        kept, ends_ms, now_ms = (
-            validate_value(value),
-            self._expiry_ms(seconds),
-            self._context.now_ms(),
-        )
+        now_ms = self._context.now_ms()
+        kept, ends_ms = validate_value(value), self._expiry_ms(seconds, now_ms)
 
         def keep(record: ScriptRecord, mark: NodeVersion) -> ScriptRecord:
             is_there = record.value(now_ms) is not None
@@ -119,7 +113,8 @@ class ScriptTable:
         An existing counter keeps its expiry, unless `seconds` restarts it for this node's count.
         """
         by, restarts = _validate_number(by), seconds is not None
-        ends_ms, now_ms = self._expiry_ms(seconds), self._context.now_ms()
+        now_ms = self._context.now_ms()
+        ends_ms = self._expiry_ms(seconds, now_ms)
         done = self._update_record(
             key, lambda record, mark: record.incremented(by, ends_ms, mark, now_ms, restarts)
         )
@@ -138,12 +133,12 @@ class ScriptTable:
         self._update_record(key, without)
         return len(found) > 0
 
-    def _expiry_ms(self, seconds: float | None) -> int:
+    def _expiry_ms(self, seconds: float | None, now_ms: int) -> int:
         """Return the expiry time, in wall-clock ms, of a value written now."""
         life = self._default_ttl_s if seconds is None else seconds
         if not 0 <= life <= MAX_TTL_S:
             raise ValueError(f"invalid lifetime of {seconds} seconds")
-        return self._context.now_ms() + max(int(1_000 * life), 1) if life else NEVER_EXPIRES
+        return now_ms + max(int(1_000 * life), 1) if life else NEVER_EXPIRES
 
     def _storage_key(self, key: Text) -> bytes:
         """Return the storage key: the table prefix plus `key`, shortened by a hash if too long."""
@@ -172,7 +167,7 @@ class ScriptTable:
             if after is before:
                 return before
             try:
-                if commit_with_eviction(self.records, name, stamp, encode(after), writer.counters):
+                if _commit(self.records, name, stamp, after, encode(after), writer.counters):
                     return after
             except LockTimeout:
                 break
@@ -220,7 +215,18 @@ def commit_with_eviction(
     """
     if body is None:
         return records.commit(name, stamp, None, 0, 0)
-    record = decode(body)
+    return _commit(records, name, stamp, decode(body), body, counters)
+
+
+def _commit(
+    records: ScriptRecordStore,
+    name: bytes,
+    stamp: int,
+    record: ScriptRecord,
+    body: bytes,
+    counters: Counters,
+) -> bool:
+    """Implement `commit_with_eviction` for a `record` whose encoded form is `body`."""
     due_ms = record.latest_expiry_ms(record.invalidation_expires_at_ms)
     if due_ms == NEVER_EXPIRES:
         asked_ms = version_milliseconds(record.newest_version) + TOMBSTONE_CHECK_MS
