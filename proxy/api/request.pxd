@@ -13,18 +13,22 @@ from proxy.core.pending cimport Pending
 from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credentials_realm
 from proxy.core.relay cimport Relay
 from proxy.core.proxy_request cimport ProxyRequest
-from proxy.features.auth.authentication cimport Authentication
+from proxy.features.auth.authentication cimport Authentication, request_credentials
 from proxy.features.auth.sender cimport needs_authentication, record_account
 from proxy.features.dialog_tracking.profiles cimport track_call, add_to_profile, remove_from_profile
-from proxy.core.request cimport Outcome, ServerRequest
+from proxy.core.outcome cimport Outcome
+from proxy.core.request cimport ServerRequest
 from proxy.features.dialog_tracking.call_tracker cimport CallTracker
+from proxy.features.gateways.gateway_sets cimport sending_gateway
 from proxy.sip.address cimport Address
+from proxy.sip.grammar cimport as_bytes, as_text
 from proxy.sip.headers cimport NameAddr
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri, uri_with
 
 cdef list UNAWAITED_CALLS
 cdef bytes PIPE, REQUEST
+cdef int AUTHORIZATION, PROXY_AUTHORIZATION
 cdef int FROM, P_ASSERTED_IDENTITY, P_PREFERRED_IDENTITY, REMOTE_PARTY_ID, TO
 cdef int REGISTRAR_ACCEPTED_REGS, REGISTRAR_REJECTED_REGS
 
@@ -56,6 +60,6 @@ cdef class AuthorizeAwaitable:
 cdef AuthorizeAwaitable _make_authorize_awaitable(
     Request request, bytes realm, object www, bint own
 )
-@cython.locals(is_register=bint, user=User)
-cpdef User authenticated_at_once(Request request, bytes realm, object www, bint own)
+@cython.locals(is_register=bint, as_registrar=bint, user=User)
+cpdef object authenticate_at_once(Request request, bytes realm, object www, bint own)
 cpdef bint has_identity_headers(Message message) except -1

@@ -18,11 +18,11 @@ import cython
 from proxy.api.server import Server
 from proxy.constants import TRANSPORT_NAMES
 from proxy.core.header_changes import change_body, validate_header_value
+from proxy.core.outcome import Outcome
 from proxy.core.pending import Pending
 from proxy.core.policy_usage import UNAWAITED_CALLS, CheckedAwaitable, accepting_str
 from proxy.core.privacy import IDENTITY_HEADERS, is_anonymous_uri
 from proxy.core.proxy_request import ProxyRequest, make_billed_request
-from proxy.core.request import Outcome
 from proxy.core.runner import Text
 from proxy.core.user import User
 from proxy.dialog.dialog import Dialog
@@ -37,7 +37,7 @@ from proxy.dialog.topology_hiding import (
 from proxy.dialog.validation import Validity
 from proxy.errors import BadMessage
 from proxy.features.auth.address_groups import AddressGroups, AddressRow, source_group
-from proxy.features.auth.authentication import Authentication
+from proxy.features.auth.authentication import Authentication, request_credentials
 from proxy.features.auth.sender import authenticate, needs_authentication, record_account
 from proxy.features.auth.user_lookup import UserLookup, resolve_alias
 from proxy.features.b2bua.parking import park, redirect_on_hang_up, retrieve_parked_call
@@ -51,8 +51,8 @@ from proxy.features.gateways.failover import (
     GatewayResult,
     find_routes,
     relay_to,
-    sending_gateway,
 )
+from proxy.features.gateways.gateway_sets import sending_gateway
 from proxy.features.media.anchor_options import RelayInterfaceNames, anchor_request_media
 from proxy.features.media.quality_reports import take_report
 from proxy.features.path.edge_proxy import add_path
@@ -71,10 +71,12 @@ from proxy.registrar.registration import is_behind_nat
 from proxy.sip.address import Address
 from proxy.sip.grammar import as_bytes, as_text
 from proxy.sip.header_ids import (
+    AUTHORIZATION,
     CONTACT,
     FROM,
     P_ASSERTED_IDENTITY,
     P_PREFERRED_IDENTITY,
+    PROXY_AUTHORIZATION,
     REMOTE_PARTY_ID,
     TO,
 )
@@ -317,9 +319,10 @@ class Request(ProxyRequest, Server):
         redirect_on_hang_up(self, as_bytes(uri))
 
     def fetch(self, place: Text, strangers: bool = False) -> Awaitable[bool]:
-        """Retrieve the call parked in the slot `place`; return False if the slot is empty.
+        """Connect this INVITE to the call that is parked in the slot named `place` (unpark).
 
-        Only users of the same domain may retrieve it, unless `strangers` is set.
+        Await it; the result is False if the slot is empty. Only users of the parked call's domain
+        may retrieve it, unless `strangers` also allows callers from other domains or from outside.
         """
         return CheckedAwaitable("fetch", retrieve_parked_call(self, as_bytes(place), strangers))
 
@@ -340,7 +343,10 @@ class Request(ProxyRequest, Server):
 
     @property
     def transferred_by(self) -> User | None:
-        """The user whose transfer or 3xx caused this call and who is billed for it, or None."""
+        """The user who is billed for this call, if a transfer or a 3xx redirect has caused it.
+
+        That is the transferor, or the user whose phone sent the 3xx. None for any other call.
+        """
         return self.forwarder
 
     def transfer(
@@ -611,8 +617,8 @@ class AuthorizeAwaitable:
 
     def __await__(self) -> Generator[Any, Any, User | None]:
         request = self.request
-        user = authenticated_at_once(request, self.realm, self.www, self.own)
-        if user is not None:
+        user = authenticate_at_once(request, self.realm, self.www, self.own)
+        if user is not NotImplemented:
             return known(user)
         return authenticate(request, self.realm, self.www, self.own).__await__()
 
@@ -637,19 +643,27 @@ def has_identity_headers(message: Message) -> bool:
     )
 
 
-def authenticated_at_once(
-    request: Request, realm: bytes | None, www: bool | None, own: bool
-) -> User | None:
-    """Mark `authorize` as awaited; return the user if the digest fast path accepts the request."""
+def authenticate_at_once(request: Request, realm: bytes | None, www: bool | None, own: bool) -> Any:
+    """Mark `authorize` as awaited, and return its result if that needs no coroutine.
+
+    The result is the user if the digest fast path accepts the request, None if the request had no
+    credentials and was challenged, and `NotImplemented` if `authenticate` must decide.
+    """
     request.auth_unawaited = False
     auth = request.worker.features.get(Authentication)
-    if auth is None or not own or realm is not None or request.forwarder is not None:
-        return None
+    if auth is None or request.forwarder is not None:
+        return NotImplemented
     is_register = request.method == "REGISTER"
-    if www is not None and bool(www) != is_register:
+    as_registrar = is_register if www is None else bool(www)
+    if not request.message.has(AUTHORIZATION if as_registrar else PROXY_AUTHORIZATION):
+        request_credentials(request, auth, realm, as_registrar, own)
         return None
+    if not own or realm is not None or as_registrar != is_register:
+        return NotImplemented
     user = authenticate_fast(request, auth, is_register)
-    if user is not None and not is_register:
+    if user is None:
+        return NotImplemented
+    if not is_register:
         record_account(request, user)
     return user
 

@@ -4,6 +4,7 @@ from proxy.dialog.tracker cimport DialogTracker
 from proxy.limits.overload cimport LoadShedder
 from proxy.registrar.save cimport Registrar
 from proxy.core.signing.signer cimport Signer
+from proxy.core.emergency cimport EmergencyMatcher
 from proxy.core.local_names cimport ServerIdentity
 from proxy.core.pending cimport PendingOperations
 from proxy.core.registry cimport Features
@@ -26,7 +27,7 @@ cdef class WorkerContext:
     cdef public double dns_failover_s
     cdef public double trying_after
     cdef public double invite_timeout_s
-    cdef public object emergency
+    cdef public EmergencyMatcher emergency
     cdef readonly PendingOperations pendings
     cdef readonly object policy_errors
     cdef readonly LoadShedder shedder

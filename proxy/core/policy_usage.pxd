@@ -1,4 +1,5 @@
 cimport cython
+from proxy.sip.grammar cimport as_bytes
 
 @cython.final
 cdef class CheckedAwaitable:

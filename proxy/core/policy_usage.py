@@ -38,8 +38,9 @@ class CheckedAwaitable:
 
     def __init__(self, name: str, awaitable: Pending | Coroutine[Any, Any, Any]) -> None:
         frame = sys._getframe(0)  # compiled functions have no frame
-        while frame.f_back and str(frame.f_globals.get("__name__")).startswith("proxy."):
-            frame = frame.f_back  # server frames exist only in uncompiled builds
+        if not cython.compiled:
+            while frame.f_back and str(frame.f_globals.get("__name__")).startswith("proxy."):
+                frame = frame.f_back
         self._code = frame.f_code
         self._is_awaited = False
         self._name = name

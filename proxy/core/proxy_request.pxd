@@ -4,14 +4,15 @@ from proxy.core.context cimport WorkerContext
 from proxy.core.header_changes cimport HeaderChanges
 from proxy.core.hooks cimport DialogObserver
 from proxy.core.privacy cimport claimed_caller_uri, is_anonymous_uri, credentials_realm
-from proxy.core.request cimport Outcome, ServerRequest
+from proxy.core.outcome cimport Outcome
+from proxy.core.request cimport ServerRequest
 from proxy.core.targets cimport reachable_targets
 from proxy.core.user cimport User
 from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.domains cimport Domains
 from proxy.registrar.lookup cimport Target
 from proxy.sip.address cimport Address
-from proxy.sip.grammar cimport slice_bytes, contains_text
+from proxy.sip.grammar cimport as_bytes, as_text, contains_text, slice_bytes
 from proxy.sip.message cimport Message
 from proxy.sip.uri cimport Uri, parse_uri
 
@@ -22,6 +23,8 @@ cdef class ProxyRequest(ServerRequest):
     @cython.locals(worker=WorkerContext, called=Uri)
     cpdef list lookup(self, object uri=*)
     cdef Uri _parsed_uri(self)
+    @cython.locals(text=bytes, plain=bint)
+    cdef bint _is_for_us(self) except -1
     @cython.locals(worker=WorkerContext, domains=Domains, host=bytes, home=bytes, caller=Uri,
                    end=Py_ssize_t)
     cdef bint _is_from_colleague(self) except *

@@ -7,9 +7,10 @@ import cython
 from proxy.constants import reason_phrase
 from proxy.core.context import WorkerContext
 from proxy.core.header_changes import HeaderChanges
+from proxy.core.outcome import Outcome
 from proxy.core.policy_usage import UNAWAITED_CALLS
 from proxy.core.privacy import claimed_caller_uri, credentials_realm, is_anonymous_uri, is_trusted
-from proxy.core.request import Outcome, ServerRequest
+from proxy.core.request import ServerRequest
 from proxy.core.runner import Text
 from proxy.core.targets import reachable_targets
 from proxy.core.user import User
@@ -45,6 +46,10 @@ class ProxyRequest(ServerRequest):
     @property
     def is_for_us(self) -> bool:
         """True if the Request-URI names a local domain or listener, or an emergency service."""
+        return self._is_for_us()
+
+    def _is_for_us(self) -> bool:
+        """Return `is_for_us`; faster in compiled code than the property."""
         identity = self.worker.identity
         text = self.relaying.request_uri
         plain = not contains_text(text, b"@")  # typical of keepalives, which reuse a few URIs

@@ -3,9 +3,9 @@ from proxy.core.hooks cimport DialogObserver, Feature, get_topology_filter
 from proxy.constants cimport reason_phrase
 from proxy.dialog.dialog cimport Dialog
 from proxy.registrar.lookup cimport Target
-from proxy.core.targets cimport target_for_request_uri
-from proxy.core.pending cimport Pending, round_timeout
-from proxy.core.privacy cimport has_privacy_header
+from proxy.core.default_target cimport default_target
+from proxy.core.outcome cimport Outcome
+from proxy.core.pending cimport Pending
 from proxy.core.relay cimport Relay
 from proxy.core.reply cimport ReplyRewriter
 from proxy.core.fork cimport Fork
@@ -20,32 +20,15 @@ from proxy.sip.patching cimport via_matches_source, build_response
 from proxy.sip.scanner cimport is_stateless_request
 from proxy.sip.uri cimport Uri
 from proxy.transaction.layer cimport Transaction, TransactionLayer
-from proxy.transaction.timers cimport Timers
 
 cdef int MAX_TRYING_DELAYS
 cdef int LOOPS_DETECTED, PROXY_REQUIRE, REPLACES, MAX_RELAYED_HEADER_LINES, ROUTE, SIP_PORT
 cdef int SL_1XX_REPLIES, SL_SENT_REPLIES, TM_UAS_TRANSACTIONS, TOO_MANY_HOPS
-cdef int TRANSACTIONS_REFUSED, TRYING_TIMER, TIMEOUT_TIMER, STORE_TIMER
-cdef double STORE_AFTER_S
+cdef int TRANSACTIONS_REFUSED, TRYING_TIMER
 cdef bytes CAPABILITY_HEADERS, FAULT, EMPTY_BYTES, OVERLOAD, REQUEST
 
 @cython.locals(feature=Feature, fork=Fork)
 cdef Fork _new_fork(Relay relay)
-@cython.locals(target=Target, feature=Feature)
-cpdef Target default_target(Relay relay, bint own_route)
-
-@cython.final
-cdef class Outcome(Pending):
-    cdef public int status
-    cdef public Message response
-    cdef public Fork context
-    cdef public double timeout
-    cdef public bytes stored_key
-    cdef init_outcome(self)
-    @cython.locals(context=Fork)
-    cpdef end(self, int status)
-    @cython.locals(timers=Timers)
-    cpdef set_timeout(self, Fork context, double timeout, double now)
 
 cdef class ServerRequest(PolicyRunner):
     cdef readonly Message message

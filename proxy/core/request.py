@@ -10,27 +10,24 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import cython
-
 from proxy.constants import CAPABILITY_HEADERS, SIP_PORT, reason_phrase
 from proxy.core import history
 from proxy.core.branch import CHALLENGE_STATUSES, suppress_challenge
 from proxy.core.context import WorkerContext
+from proxy.core.default_target import default_target
 from proxy.core.fork import Fork
 from proxy.core.hooks import DialogObserver, Replay, get_topology_filter
 from proxy.core.loop_detection import has_looped
-from proxy.core.next_hop.locate import literal_hop_address, next_hop
 from proxy.core.next_hop.route_names import resolve_routes_then_run
-from proxy.core.pending import Pending, round_timeout
-from proxy.core.privacy import IDENTITY_HEADERS, has_privacy_header, is_trusted, withholds_identity
+from proxy.core.outcome import Outcome
+from proxy.core.pending import Pending
 from proxy.core.reject_reasons import record_rejection
 from proxy.core.relay import Relay
 from proxy.core.reply import Reply, ReplyRewriter
 from proxy.core.route import is_masked_contact, remove_own_routes
 from proxy.core.runner import PolicyRunner
-from proxy.core.targets import target_for_request_uri
 from proxy.dialog.rejection_sources import FAULT, OVERLOAD, REQUEST
-from proxy.errors import BadMessage, BadUri, LocateError, PolicyAborted, RequestRejected
+from proxy.errors import BadMessage, BadUri, PolicyAborted, RequestRejected
 from proxy.limits import bounds
 from proxy.limits import counters as ids
 from proxy.limits.counters import (
@@ -57,87 +54,10 @@ if TYPE_CHECKING:
 EARLY_TIMEOUT_MS = 1_000  # a peer's ring timeout may fire early, by rounding and clock skew
 EMPTY_BYTES = b""
 TRYING_TIMER = 0
-TIMEOUT_TIMER = 0  # timer IDs of an `Outcome`
-STORE_TIMER = 1
-STORE_AFTER_S = 1.0  # seconds; calls answered sooner are never stored
 # postponements of 100 Trying: after three seconds peers may consider us down
 MAX_TRYING_DELAYS = 15
 # leaves room for lines that the core and the policy add
 MAX_RELAYED_HEADER_LINES = bounds.MAX_HEADER_LINES - 16
-
-
-class Outcome(Pending):
-    """The awaitable result of `relay()`; `status` is 0 until it has completed.
-
-    `response` is the best failure response as received, or None if there was none.
-    """
-
-    def __init__(self) -> None:
-        self.init_outcome()
-
-    def init_outcome(self) -> None:
-        """Initialise the state; cheaper than calling the class."""
-        self.init_state()
-        self.status = 0
-        self.in_progress = True
-        self.response: Message | None = None
-        self.context: Fork | None = None  # set if the relay has a timeout
-        self.timeout = 0.0
-        self.stored_key = EMPTY_BYTES  # key of the stored request, for recovery by another worker
-
-    def outcome(self) -> Outcome:
-        """Return the outcome itself as the value of `await`."""
-        return self
-
-    def end(self, status: int) -> None:
-        """Complete the result of `relay()` with the final `status`.
-
-        If the request was stored for recovery after a worker crash, the stored copy is removed.
-        """
-        context = self.context
-        if self.stored_key and context is not None:
-            for feature in context.worker.features.on_wait_ended:
-                feature.on_wait_ended(self.stored_key)
-        self.status = status
-        self.context = None
-        self.finish(None)
-
-    def set_timeout(self, context: Fork, timeout: float, now: float) -> None:
-        """Start the timer that ends this `relay()` after `timeout` seconds.
-
-        For an initial INVITE, also start the timer after which the ringing request is stored, so
-        that another worker can recover it after a crash.
-        """
-        self.context = context
-        self.timeout = round_timeout(timeout)
-        context.deadline_ms = context.worker.wall_ms + cython.cast(cython.int, self.timeout * 1_000)
-        timers = context.worker.layer.timers
-        timers.start(now, self.timeout, self, TIMEOUT_TIMER)
-        if context.invite and not context.is_in_dialog:
-            timers.start(now, STORE_AFTER_S, self, STORE_TIMER)
-
-    def on_timer(self, timer: int, now: float) -> None:
-        """Handle a timer of a running `relay()`.
-
-        Either its timeout has expired and the open branches are given up, or the INVITE has rung
-        long enough to be stored for crash recovery.
-        """
-        context = self.context
-        if context is not None and timer == STORE_TIMER:
-            self._store_request(context)
-        elif context is not None:
-            context.time_out_open_branches(now)
-
-    def _store_request(self, context: Fork) -> None:
-        """Offer a ringing INVITE to the features that store it for crash recovery (R20).
-
-        Another worker can then run the policy for it again if this worker crashes.
-        """
-        worker, relay = context.worker, context.relay
-        if self.waiter is not None:
-            until = (context.deadline_ms + 999) // 1_000
-            for feature in worker.features.on_long_wait:
-                self.stored_key = feature.on_long_wait(relay, until) or self.stored_key
 
 
 def _new_fork(relay: Relay) -> Fork:
@@ -147,20 +67,6 @@ def _new_fork(relay: Relay) -> Fork:
         if fork is not None:
             return fork
     return Fork.__new__(Fork)
-
-
-def default_target(relay: Relay, own_route: bool) -> Target:
-    """Return the target of a request for which the policy has named none.
-
-    The request follows its Route or Request-URI. A withheld identity is removed from an in-dialog
-    request if the next hop is untrusted.
-    """
-    target = target_for_request_uri(relay)
-    for feature in relay.worker.features.on_default_target:
-        feature.on_default_target(relay, target, own_route)
-    if has_privacy_header(relay.message) and len(relay.message.to_tag) > 0:
-        _strip_identity_if_untrusted(relay, target)
-    return target
 
 
 class ServerRequest(PolicyRunner):
@@ -399,7 +305,7 @@ class ServerRequest(PolicyRunner):
         worker.counters.add(TM_UAS_TRANSACTIONS, 1)
         if self.relaying.invite:
             if worker.trying_after > 0:
-                layer.timers.start(worker.now, worker.trying_after, self, TRYING_TIMER)
+                self.server.start_user_timer(worker.now, worker.trying_after, TRYING_TIMER)
             else:
                 self.send_response(100, b"Trying", b"", b"")
         return True
@@ -669,7 +575,7 @@ class ServerRequest(PolicyRunner):
             worker = self.worker
             if timer == TRYING_TIMER and worker.send_to_anycast_peers is not None:
                 worker.send_to_anycast_peers(self.message.data)
-            worker.layer.timers.start(now, worker.trying_after, self, timer + 1)
+            server.start_user_timer(now, worker.trying_after, timer + 1)
         else:
             self.send_response(100, b"Trying", b"", b"")
 
@@ -793,17 +699,3 @@ def _missing_capability_headers(headers: bytes) -> bytes:
     given = {line.partition(b":")[0].strip().lower() for line in headers.split(b"\r\n")}
     lines = CAPABILITY_HEADERS.splitlines(keepends=True)
     return b"".join(line for line in lines if line.partition(b":")[0].lower() not in given)
-
-
-def _strip_identity_if_untrusted(relay: Relay, target: Target) -> None:
-    """Remove a withheld identity from an in-dialog request to an untrusted next hop."""
-    if not withholds_identity(relay.message, relay.changes):
-        return
-    worker = relay.worker
-    try:
-        address = literal_hop_address(next_hop(relay.next_hop(target), worker.identity.transports))
-    except (BadMessage, LocateError):
-        return
-    if address is None or not is_trusted(worker, address):
-        for name in IDENTITY_HEADERS:
-            relay.header_changes().remove(name)

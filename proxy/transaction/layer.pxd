@@ -51,6 +51,7 @@ cdef class Transaction(TransactionEntry):
         self, TransactionLayer layer, int machine, TransactionUser user, Address address,
         int listener,
         unsigned int call_id_hash)
+    cpdef start_user_timer(self, double now, double duration, int timer)
     @cython.locals(stimulus=int)
     cpdef bint send_response(self, int status, bytes datagram, double now) except *
 

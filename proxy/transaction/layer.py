@@ -155,11 +155,21 @@ class Transaction(TransactionEntry):
         self.slots_used = 0  # share of the layer's capacity
 
     def on_timer(self, timer: int, now: float) -> None:
-        """Handle an expired timer; `timer` is the `Stimulus` to feed to the state machine."""
-        if self.state != TERMINATED:
+        """Handle an expired timer: a `Stimulus` for the state machine, or a timer of the user."""
+        if timer >= STIMULUS_COUNT:
+            if self.user is not None:
+                self.user.on_timer(timer - STIMULUS_COUNT, now)
+        elif self.state != TERMINATED:
             driven = self.layer.run_transition(self, timer, None, now)
             if driven and timer == RETRANSMIT and self.machine >= SERVER_INVITE:
                 self.layer.stats[STAT_RESPONSE_RESENT] += 1
+
+    def start_user_timer(self, now: float, duration: float, timer: int) -> None:
+        """Call the transaction user's `on_timer` after `duration`, unless it is detached by then.
+
+        Unlike a timer of its own, this does not keep the user in memory after the final response.
+        """
+        self.layer.timers.start(now, duration, self, STIMULUS_COUNT + timer)
 
     def send_response(self, status: int, datagram: bytes, now: float) -> bool:
         """Send the transaction user's response; return False if the state does not allow it."""

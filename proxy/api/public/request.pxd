@@ -13,9 +13,10 @@ from proxy.api.public.values cimport (
     wrap_user,
 )
 from proxy.api.request cimport Request as InternalRequest
-from proxy.api.request cimport authenticated_at_once
+from proxy.api.request cimport authenticate_at_once
 from proxy.api.slots cimport known
-from proxy.core.request cimport Outcome, default_target
+from proxy.core.default_target cimport default_target
+from proxy.core.outcome cimport Outcome
 from proxy.registrar.lookup cimport Target as InternalTarget
 
 @cython.final

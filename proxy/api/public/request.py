@@ -32,9 +32,9 @@ from proxy.api.public.values import (
     wrap_user,
 )
 from proxy.api.request import Request as InternalRequest
-from proxy.api.request import authenticated_at_once, follow_if_redirected
+from proxy.api.request import authenticate_at_once, follow_if_redirected
+from proxy.core.outcome import Outcome
 from proxy.core.policy_usage import CheckedAwaitable
-from proxy.core.request import Outcome
 from proxy.dialog.rejection_sources import NO_PHONE
 from proxy.dialog.validation import Validity
 from proxy.features.auth.address_groups import AddressRow
@@ -47,7 +47,7 @@ from proxy.registrar.lookup import Target as InternalTarget
 
 if not cython.compiled:
     from proxy.api.request import known
-    from proxy.core.request import default_target
+    from proxy.core.default_target import default_target
 
 Targets = Target | Uri | str | Iterable[Target | Uri | str]
 
@@ -679,8 +679,8 @@ class Authorization:
     _check_user: bool
 
     def __await__(self) -> Generator[Any, Any, User | None]:
-        user = authenticated_at_once(self._request, self._realm, self._www, self._check_user)
-        if user is not None:
+        user = authenticate_at_once(self._request, self._realm, self._www, self._check_user)
+        if user is not NotImplemented:
             return known(wrap_user(user))
         authenticating = authenticate(self._request, self._realm, self._www, self._check_user)
         return _wrapping_user(authenticating)

@@ -222,7 +222,7 @@ class RequestFields(Server):
     @property
     def is_for_us(self) -> bool:
         """True if the Request-URI names a local domain, a listener or an emergency service."""
-        return self._request.is_for_us
+        return self._request._is_for_us()
 
     @property
     def refused_by(self) -> str:

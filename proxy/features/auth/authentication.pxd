@@ -79,8 +79,9 @@ cdef class Authentication(Feature):
 
 @cython.locals(agent=bytes)
 cdef bint _supports_only_md5(Message message) except -1
-cdef _challenge_or_reject(
-    ServerRequest request, Authentication auth, bint www, bytes realm, Uri uri, bint local_only)
+@cython.locals(uri=Uri, domains=Domains, must_be_local=bint)
+cpdef request_credentials(
+    ServerRequest request, Authentication auth, bytes realm, bint www, bint own)
 @cython.locals(message=Message)
 cpdef Uri _claimed_uri(ServerRequest request, bint www)
 cpdef _reply_auth_unavailable(ServerRequest request)

@@ -497,22 +497,20 @@ def _claimed_uri(request: ServerRequest, www: bool) -> Uri:
     return claimed_caller_uri(message) or parse_uri(message.from_uri)
 
 
-def _challenge_or_reject(
-    request: ServerRequest,
-    auth: Authentication,
-    www: bool,
-    realm: bytes,
-    uri: Uri,
-    local_only: bool,
+def request_credentials(
+    request: ServerRequest, auth: Authentication, realm: bytes | None, www: bool, own: bool
 ) -> None:
-    """Send a challenge, or 404 if `local_only` is set and the URI's domain is not local."""
-    if (
-        local_only
-        and request.worker.registrar.rules.domains.local_domain_for_host(uri.host) is None
-    ):
-        request.reject(404)  # after a challenge, the phone would report a wrong password
+    """Challenge a request that has no usable credentials; the arguments are those of `authorize`.
+
+    A REGISTER for a foreign domain gets 404 instead, because after a challenge the phone would
+    report a wrong password.
+    """
+    uri, domains = _claimed_uri(request, www), request.worker.registrar.rules.domains
+    must_be_local = own and not realm and request.method == "REGISTER"
+    if must_be_local and not domains.is_local_host(uri.host):
+        request.reject(404)
     else:
-        auth.challenge(request, www, realm, False)
+        auth.challenge(request, www, realm or auth.realm_for_uri(request, uri), False)
 
 
 async def authorize(
@@ -531,9 +529,7 @@ async def authorize(
     header = AUTHORIZATION if www else PROXY_AUTHORIZATION
     credentials = auth.find_credentials(request, header, realm, uri)
     if credentials is None or not auth.is_acceptable_digest(request, credentials):
-        _challenge_or_reject(
-            request, auth, www, realm, uri, own and not domain and request.method == "REGISTER"
-        )
+        request_credentials(request, auth, domain, www, own)
         return None
     asked_in, realm = realm, credentials.realm
     issued_ms = auth.nonce_issued_ms(credentials, realm, request.source.host)

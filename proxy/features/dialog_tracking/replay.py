@@ -19,10 +19,11 @@ from typing import Final
 from proxy.core.branch import Branch, group_by_q
 from proxy.core.branch_states import CALLING, FINAL, PROCEEDING
 from proxy.core.cseq import increase_cseq
+from proxy.core.default_target import default_target
 from proxy.core.fork import Fork
 from proxy.core.hooks import get_topology_filter
 from proxy.core.privacy import identity_removal_edits
-from proxy.core.request import EARLY_TIMEOUT_MS, ServerRequest, default_target
+from proxy.core.request import EARLY_TIMEOUT_MS, ServerRequest
 from proxy.dialog.dialog import Dialog
 from proxy.dialog.peer_sync import PeerSyncTimes
 from proxy.dialog.states import DialogState

@@ -5,7 +5,7 @@ from proxy.core.fork cimport Fork
 from proxy.core.pending cimport Pending
 from proxy.core.proxy_request cimport ProxyRequest
 from proxy.core.relay cimport Relay
-from proxy.core.request cimport Outcome
+from proxy.core.outcome cimport Outcome
 from proxy.features.gateways.affinity cimport has_user_affinity
 from proxy.features.gateways.channels cimport acquire_channel, release_channel
 from proxy.features.gateways.gateway_sets cimport FailoverTimeouts

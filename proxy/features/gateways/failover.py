@@ -14,10 +14,10 @@ from proxy.constants import LOCAL_LISTENER
 from proxy.core.branch import Branch
 from proxy.core.branch_states import FINAL
 from proxy.core.fork import Fork
+from proxy.core.outcome import Outcome
 from proxy.core.pending import Pending, round_timeout
 from proxy.core.policy_usage import MAX_UNAWAITED, UNAWAITED_CALLS
 from proxy.core.proxy_request import ProxyRequest
-from proxy.core.request import Outcome
 from proxy.dialog.rejection_sources import NO_GATEWAY
 from proxy.features.gateways.affinity import has_user_affinity, sending_user
 from proxy.features.gateways.channels import (

@@ -6,7 +6,7 @@ import re
 from typing import TYPE_CHECKING
 
 from proxy.core.fork import Fork
-from proxy.core.request import Outcome
+from proxy.core.outcome import Outcome
 from proxy.dialog.decoded import DialogRecord
 from proxy.errors import BadMessage
 from proxy.features.media.anchored_fork import AnchoredFork

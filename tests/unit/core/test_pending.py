@@ -13,8 +13,8 @@ import pytest
 
 from proxy.api.request import Request
 from proxy.constants import INTERNAL_LISTENER
+from proxy.core.outcome import Outcome
 from proxy.core.pending import TIMED_OUT, Pending, round_timeout
-from proxy.core.request import Outcome
 from proxy.features.lookups.http_lookup import (
     FAILURE_TEXTS,
     LOOKUP_OK,

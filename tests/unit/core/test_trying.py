@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from pathlib import Path
 
 import pytest
@@ -80,3 +81,19 @@ def test_100_is_sent_once_any_branch_is_forwarded(tmp_path):
     world.worker.trying_after, world.dns_waits = 0.2, True
     sent = world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
     assert [one.line for one in sent + world.wait(0.25)] == [LINE, "100 Trying"]
+
+
+def test_timer_does_not_keep_a_finished_request_in_memory(tmp_path):
+    references = []
+
+    async def on_request(request: Request) -> None:
+        request.values["mark"] = mark = set()
+        references.append(weakref.ref(mark))
+        await request.sleep(0.1)
+        request.reply(403)
+
+    world = World(tmp_path, on_request)
+    world.worker.trying_after = 0.2
+    world.deliver(Telephone("alice", ALICE).request("INVITE", "sip:bob@example.com"), ALICE)
+    assert [one.line for one in world.wait(0.15)] == ["403 Forbidden"]
+    assert [each() for each in references] == [None]

@@ -1,0 +1,38 @@
+"""The target of a request that is forwarded by its Route or its Request-URI."""
+
+from __future__ import annotations
+
+from proxy.core.next_hop.locate import literal_hop_address, next_hop
+from proxy.core.privacy import IDENTITY_HEADERS, has_privacy_header, is_trusted, withholds_identity
+from proxy.core.relay import Relay
+from proxy.core.targets import target_for_request_uri
+from proxy.errors import BadMessage, LocateError
+from proxy.registrar.lookup import Target
+
+
+def default_target(relay: Relay, own_route: bool) -> Target:
+    """Return the target of a request for which the policy has named none.
+
+    The request follows its Route or Request-URI. A withheld identity is removed from an in-dialog
+    request if the next hop is untrusted.
+    """
+    target = target_for_request_uri(relay)
+    for feature in relay.worker.features.on_default_target:
+        feature.on_default_target(relay, target, own_route)
+    if has_privacy_header(relay.message) and len(relay.message.to_tag) > 0:
+        _strip_identity_if_untrusted(relay, target)
+    return target
+
+
+def _strip_identity_if_untrusted(relay: Relay, target: Target) -> None:
+    """Remove a withheld identity from an in-dialog request to an untrusted next hop."""
+    if not withholds_identity(relay.message, relay.changes):
+        return
+    worker = relay.worker
+    try:
+        address = literal_hop_address(next_hop(relay.next_hop(target), worker.identity.transports))
+    except (BadMessage, LocateError):
+        return
+    if address is None or not is_trusted(worker, address):
+        for name in IDENTITY_HEADERS:
+            relay.header_changes().remove(name)
