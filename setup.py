@@ -3,6 +3,10 @@
 Every .pyx is compiled, and every .py that has a .pxd beside it. A compiled module carries a hash of
 all its inputs as its ELF build ID. The build compares that hash and ignores timestamps, so modules
 can be reused: all of a user's clones compile each module only once.
+
+The modules' code is linked into one library, in which the functions of the message path are
+adjacent. That saves instruction cache and TLB misses. The extension module that Python imports is a
+stub that calls the library.
 """
 
 import fcntl
@@ -14,9 +18,11 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from itertools import groupby
 from multiprocessing import connection
 from pathlib import Path
 
@@ -56,7 +62,7 @@ FULL_OPT_MODULES = {
     "siphash",
     "values",
 }
-COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt"]
+COMPILE_FLAGS = ["-g0", "-w", "-pthread", "-fno-plt", "-ffunction-sections"]
 LINK_FLAGS = ["-pthread"]
 COMMON_HEADER = "proxy/cold_paths.h"  # included first in every module
 DIRECTIVES = {
@@ -67,6 +73,9 @@ DIRECTIVES = {
 }
 SHARED_UTILITY_MODULE = "proxy.shared_code"  # Cython's shared utility code
 LAST_INSTALLED_MODULE = "proxy.sip.message"  # installed last; see workers/system/pure_python.py
+LIBRARY = Path("proxy", f"libsipherd.{sysconfig.get_config_var('SOABI')}.so")
+HOT_FUNCTIONS = Path("proxy/hot_functions.txt")  # written by loadtests.speed.hot_functions
+# These stay outside the library, because a server in plain Python needs them before it exists.
 CYTHON_ONLY_SOURCES = [
     Path("proxy/shared_code.pyx"),
     Path("proxy/shm/arena.pyx"),
@@ -109,6 +118,16 @@ def module_name(source):
     return ".".join(source.with_suffix("").parts)
 
 
+def init_function(name):
+    """Return the name of the C function with which Python initialises a module."""
+    return f"PyInit_{name.rpartition('.')[2]}"
+
+
+def library_init_function(name):
+    """Return the unique name that a module's init function has in the library."""
+    return f"PyInit_{name.replace('.', '__')}"
+
+
 def is_project_file(path):
     """Return True if a file belongs to sipherd's packages rather than to Cython."""
     return path.parts[0] in PACKAGES
@@ -135,9 +154,28 @@ def cython_directives(source):
 def delete_stale_modules():
     """Delete compiled modules whose source is gone, because Python prefers them to a .py."""
     modules = {source.with_suffix("") for source in compiled_sources()}
+    modules.add(LIBRARY.with_name(LIBRARY.name.partition(".")[0]))
     for path in package_files(".so"):
         if path.with_name(path.name.partition(".")[0]) not in modules:
             path.unlink()
+
+
+def has_build_id(path, digest):
+    """Return True if a shared object exists and was built from inputs with this hash."""
+    return path.exists() and bytes.fromhex(digest) in path.read_bytes()
+
+
+def linker_script():
+    """Return a linker script that puts the functions of `HOT_FUNCTIONS` first, in their order.
+
+    A function that no longer exists is ignored.
+    """
+    rows = [line.split() for line in HOT_FUNCTIONS.read_text().splitlines() if line[0] != "#"]
+    statements = [
+        f"*/{module}-*.o({' '.join(f'.text.{symbol}' for _, symbol in group)})\n"
+        for module, group in groupby(rows, key=lambda row: row[0])
+    ]
+    return f"SECTIONS {{ .text.hot : {{\n{''.join(statements)}}} }} INSERT BEFORE .text;\n"
 
 
 def copy_atomically(source, target):
@@ -161,7 +199,7 @@ def usable_cache():
 def trim_cache(cache):
     """Delete the least recently used cached modules until the cache fits in CACHE_BYTES."""
     size = 0
-    for path in sorted(cache.glob("*.so"), key=lambda path: path.stat().st_mtime, reverse=True):
+    for path in sorted(cache.glob("*.*o"), key=lambda path: path.stat().st_mtime, reverse=True):
         size += path.stat().st_size
         if size > CACHE_BYTES:
             path.unlink(missing_ok=True)
@@ -304,28 +342,26 @@ class BuildModules(build_ext):
         self.source_hashes = {
             ext.name: self.hasher.hash_of(ext.name, *ext.sources) for ext in self.extensions
         }
+        self.members = [
+            ext.name for ext in self.extensions if Path(*ext.sources) not in CYTHON_ONLY_SOURCES
+        ]
+        inputs = [linker_script(), *map(self.source_hashes.get, self.members)]
+        self.library_hash = hashlib.sha256(repr(inputs).encode()).hexdigest()
+        self.must_link = self.members and (
+            self.force or not has_build_id(self.folder / LIBRARY, self.library_hash)
+        )
         if self.force:
             for ext in self.extensions:
                 self.installed_path(ext.name).unlink(missing_ok=True)
                 self.cached_path(ext.name).unlink(missing_ok=True)
         missing = [ext for ext in self.extensions if not self.is_built(ext.name)]
-        if missing:
-            missing.sort(key=lambda ext: os.path.getsize(ext.sources[0]), reverse=True)
-            os.makedirs(self.build_temp, exist_ok=True)
-            with tempfile.TemporaryDirectory(dir=self.build_temp) as folder:
-                needed = {compiler_flags(*ext.sources)[0] for ext in missing}
-                with ThreadPoolExecutor() as pool:  # runs while the declarations are parsed
-                    headers = {
-                        flags[0]: pool.submit(
-                            self.precompiled_header, f"{folder}/{flags[0]}", flags
-                        )
-                        for flags in (FULL_OPT_FLAGS, LIGHT_OPT_FLAGS)
-                        if flags[0] in needed
-                    }
-                    sources = [ext.sources[0] for ext in missing]
-                    self.translator = CythonTranslator(sources, self.hasher)
-                self.headers = {flag: header.result() for flag, header in headers.items()}
-                self.compile_all(missing)
+        os.makedirs(self.build_temp, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=self.build_temp) as self.scratch:
+            Path(self.scratch, "hot.ld").write_text(linker_script())
+            if missing:
+                self.compile_missing(missing)
+            if self.must_link:
+                self.install_library()
         for ext in sorted(self.extensions, key=lambda ext: ext.name == LAST_INSTALLED_MODULE):
             if not self.is_installed(ext.name):
                 copy_atomically(self.cached_path(ext.name), self.installed_path(ext.name))
@@ -333,14 +369,65 @@ class BuildModules(build_ext):
         if missing:
             trim_cache(self.cache)
 
+    def compile_missing(self, missing):
+        """Compile these modules into the cache."""
+        missing.sort(key=lambda ext: os.path.getsize(ext.sources[0]), reverse=True)
+        needed = {compiler_flags(*ext.sources)[0] for ext in missing}
+        with ThreadPoolExecutor() as pool:  # runs while the declarations are parsed
+            headers = {
+                flags[0]: pool.submit(self.precompiled_header, f"{self.scratch}/{flags[0]}", flags)
+                for flags in (FULL_OPT_FLAGS, LIGHT_OPT_FLAGS)
+                if flags[0] in needed
+            }
+            self.translator = CythonTranslator([ext.sources[0] for ext in missing], self.hasher)
+        self.headers = {flag: header.result() for flag, header in headers.items()}
+        # The stubs are linked against an empty library, from which they take only its name.
+        self.link("empty.so", [], f"-Wl,-soname,{LIBRARY.name}", "-xc", os.devnull)
+        self.compile_all(missing)
+
+    def link(self, name, inputs, *flags):
+        """Link a shared object in the scratch directory, and return its path."""
+        target = f"{self.scratch}/{name}"
+        self.spawn([*self.compiler.linker_so, *LINK_FLAGS, *map(str, inputs), *flags, "-o", target])
+        return target
+
+    def link_code(self, name, modules, build_id, *flags):
+        """Link the cached object files of these modules, and return the result's path."""
+        objects = [self.cached_object(module) for module in modules]
+        for path in objects:
+            os.utime(path)  # for `trim_cache`
+        script = f"-Wl,-T,{self.scratch}/hot.ld"
+        return self.link(name, objects, script, f"-Wl,--build-id=0x{build_id}", *flags)
+
+    def link_stub(self, name):
+        """Link the extension module of a member of the library, and return its path."""
+        source, inner = Path(self.scratch, f"{name}.c"), library_init_function(name)
+        source.write_text(
+            f"void *{inner}(void);\nvoid *{init_function(name)}(void) {{ return {inner}(); }}\n"
+        )
+        place = os.path.relpath(LIBRARY.parent, Path(*name.split(".")).parent)
+        return self.link(
+            f"{name}.so",
+            [source, "-Wl,--no-as-needed", f"{self.scratch}/empty.so"],
+            *("-fPIC", "-g0", "-nostdlib", f"-Wl,-rpath,$ORIGIN/{place}"),
+            f"-Wl,--build-id=0x{self.source_hashes[name]}",
+        )
+
+    def install_library(self):
+        """Link and install the library."""
+        soname = f"-Wl,-soname,{LIBRARY.name}"
+        built = self.link_code(LIBRARY.name, self.members, self.library_hash, soname)
+        copy_atomically(built, self.folder / LIBRARY)
+
     def is_built(self, name):
         """Return True if an up-to-date module is installed or in the cache."""
+        if self.must_link and name in self.members and not self.cached_object(name).exists():
+            return False
         return self.cached_path(name).exists() or self.is_installed(name)
 
     def is_installed(self, name):
         """Return True if the installed module was built from the current sources."""
-        module = self.installed_path(name)
-        return module.exists() and bytes.fromhex(self.source_hashes[name]) in module.read_bytes()
+        return has_build_id(self.installed_path(name), self.source_hashes[name])
 
     def installed_path(self, name):
         """Return the path at which a compiled module is installed."""
@@ -349,6 +436,10 @@ class BuildModules(build_ext):
     def cached_path(self, name):
         """Return the path of a compiled module in the cache."""
         return self.cache / f"{name}-{self.source_hashes[name]}.so"
+
+    def cached_object(self, name):
+        """Return the path of a module's object file in the cache."""
+        return self.cached_path(name).with_suffix(".o")
 
     def precompiled_header(self, folder, optimise):
         """Copy `COMMON_HEADER` to `folder`, precompile it there, and return the copy's path.
@@ -402,15 +493,19 @@ class BuildModules(build_ext):
         if self.hasher.hash_of(ext.name, source) != self.source_hashes[ext.name]:
             raise SystemExit(f"{source}, or what it needs, has just changed: compile again")
         flags = compiler_flags(source)
-        objects = self.compiler.compile(
+        name, is_member = ext.name, ext.name in self.members
+        (compiled,) = self.compiler.compile(
             [str(translated)],
             self.build_temp,
+            macros=[(init_function(name), library_init_function(name))] if is_member else [],
             include_dirs=["."],
             extra_postargs=[*flags, "-include", self.headers[flags[0]]],
         )
-        built = f"{self.build_temp}/{ext.name}.so"
-        origin = f"-Wl,--build-id=0x{self.source_hashes[ext.name]}"
-        self.compiler.link_shared_object(objects, built, extra_postargs=[*LINK_FLAGS, origin])
+        copy_atomically(compiled, self.cached_object(name))
+        if is_member:
+            built = self.link_stub(name)
+        else:
+            built = self.link_code(f"{name}.so", [name], self.source_hashes[name])
         copy_atomically(built, self.cached_path(ext.name))
 
 

@@ -1,4 +1,4 @@
-/* Faster `a[i:j]`, `a + b` and `a in b` on bytes, for every compiled module.
+/* Faster `a[i:j]`, `a + b`, `a in b` and `b"".join(a)` on bytes, for every compiled module.
 
    Cython calls the interpreter's generic functions for these operators. Those build a slice object,
    search for a slot or acquire buffers, and `a in b` even raises and clears a TypeError, which
@@ -68,6 +68,45 @@ BYTES_OPERATOR int bytes_contain(PyObject *text, PyObject *part)
                   PyBytes_GET_SIZE(part)) != NULL;
 }
 
+/* `separator.join(parts)`, without acquiring a buffer per part. */
+#if PY_VERSION_HEX < 0x030d0000
+BYTES_OPERATOR PyObject *bytes_join(PyObject *separator, PyObject *parts)
+{
+    Py_ssize_t count, size = 0, i;
+    PyObject **items, *made;
+    char *at;
+    if (!PyBytes_CheckExact(separator) || PyBytes_GET_SIZE(separator) ||
+        !(PyTuple_CheckExact(parts) || PyList_CheckExact(parts)))
+        return _PyBytes_Join(separator, parts);
+    count = PySequence_Fast_GET_SIZE(parts);
+    items = PySequence_Fast_ITEMS(parts);
+    for (i = 0; i < count; i++) {
+        if (!PyBytes_CheckExact(items[i]))
+            return _PyBytes_Join(separator, parts);
+        size += PyBytes_GET_SIZE(items[i]);
+    }
+    if (count == 1)
+        return Py_NewRef(items[0]);
+    made = PyBytes_FromStringAndSize(NULL, size);
+    if (!made)
+        return NULL;
+    for (i = 0, at = PyBytes_AS_STRING(made); i < count; at += PyBytes_GET_SIZE(items[i++]))
+        memcpy(at, PyBytes_AS_STRING(items[i]), PyBytes_GET_SIZE(items[i]));
+    return made;
+}
+#define _PyBytes_Join bytes_join
+#endif
+
+/* `text.encode("utf-8", errors)`, without looking up the codec if the text is ASCII. */
+static inline PyObject *encode_str(PyObject *text, const char *encoding, const char *errors)
+{
+    if (encoding && !strcmp(encoding, "utf-8") && PyUnicode_CheckExact(text) &&
+        PyUnicode_IS_COMPACT_ASCII(text))
+        return PyBytes_FromStringAndSize(PyUnicode_DATA(text), PyUnicode_GET_LENGTH(text));
+    return PyUnicode_AsEncodedString(text, encoding, errors);
+}
+
+#define PyUnicode_AsEncodedString encode_str
 #define PySequence_GetSlice bytes_slice
 #define PyNumber_Add bytes_add
 #define PyNumber_InPlaceAdd bytes_add_in_place

@@ -101,6 +101,7 @@ def clone(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
             *("setup.py", "workers/__init__.py"),
             *("workers/system/__init__.py", "workers/system/version.py"),
             *("proxy/cold_paths.h", "proxy/bytes_operators.h", "proxy/shared_code.pyx"),
+            "proxy/hot_functions.txt",
         ):
             shutil.copy(ROOT / file, folder / file)
         (folder / "proxy/__init__.py").touch()
@@ -148,7 +149,7 @@ def test_failed_build_installs_no_module(clone):
     assert list(folder.rglob("proxy/*.so")) == []
     source.write_text(text)
     build(folder)
-    assert len(list(folder.rglob("proxy/*.so"))) == 3
+    assert len(list(folder.rglob("proxy/*.so"))) == 4  # three modules and the library
 
 
 def test_source_changed_during_build_is_not_cached(clone):

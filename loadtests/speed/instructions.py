@@ -16,6 +16,7 @@ of our functions runs as plain Python.
 from __future__ import annotations
 
 import collections
+import functools
 import json
 import os
 import re
@@ -93,17 +94,34 @@ def instructions_per_operation(profile: Path, waves: int = COUNTED_BATCHES) -> i
     return int(total) // OPERATIONS_PER_BATCH // waves
 
 
+def mangle_module_name(module: str) -> str:
+    """Return a module's name as it appears in Cython's symbols."""
+    return "".join(f"{len(part)}{part}_" for part in module.split("."))
+
+
+@functools.cache
+def compiled_modules() -> dict[str, str]:
+    """Return the names of the compiled modules by their mangled names."""
+    files = [path for package in SIPHERD_PACKAGES for path in (ROOT / package).rglob("*.so")]
+    names = [str(path.relative_to(ROOT)).partition(".")[0].replace("/", ".") for path in files]
+    return {mangle_module_name(name): name for name in names}
+
+
+def module_of_symbol(symbol: str) -> str:
+    """Return the module in which a compiled function is written; "" for any other function."""
+    return next((name for mangled, name in compiled_modules().items() if mangled in symbol), "")
+
+
 def iter_profile_line_costs(profile: Path, inclusive: bool) -> Iterator[tuple[Function, int]]:
     """Yield each line's cost with its function; the cost of its calls only if `inclusive`."""
     here: Function = ("", "")
-    is_call = False
+    library, is_call = "", False
     for text in profile.open():
         key, _, said = text.rstrip().partition("=")
         if key == "ob":
-            ours = re.search(r"/((?:proxy|workers)/[^.]+)[^/]*\.so$", said)
-            here = (ours[1] if ours else said.rsplit("/", 1)[-1], "")
+            library = said.rsplit("/", 1)[-1]
         elif key == "fn":
-            here = (here[0], CYTHON_PREFIX.sub("", said))
+            here = (module_of_symbol(said) or library, CYTHON_PREFIX.sub("", said))
         elif key == "calls":
             is_call = True
         elif text[:1].isdigit():

@@ -1,0 +1,99 @@
+"""Write `proxy/hot_functions.txt`, the list of compiled functions that run for every message.
+
+`setup.py` places these functions next to each other, in the order of the list. An outdated list
+costs only speed. Run this command after larger changes to the message path, and compile again.
+Requires Debian's valgrind and binutils packages.
+
+    python -m loadtests.speed.hot_functions
+"""
+
+from __future__ import annotations
+
+import collections
+import re
+import subprocess
+import tempfile
+from collections.abc import Collection
+from pathlib import Path
+
+from loadtests.nodes.servers import ROOT
+from loadtests.results.command import build_option_parser
+from loadtests.speed.instructions import mangle_module_name, module_of_symbol, run_profiler
+
+LIST = ROOT / "proxy/hot_functions.txt"
+HEADING = (
+    "# Module and linker pattern of each hot function. Written by loadtests.speed.hot_functions.\n"
+)
+# Each operation adds the functions that the earlier ones have not used.
+OPERATIONS = (
+    *("register", "call@2", "yealink", "digest", "tracked", "trunk", "provider-carrier"),
+    *("provider-phone", "media", "hidden", "tcp-call"),
+)
+# Modules of which the profiled operations run only a part of what a real worker runs.
+WHOLE_MODULES = ("workers.udp.event_loop", "workers.udp.datagrams")
+Callers = dict[str, set[str]]  # the symbols that have called each symbol
+
+
+def read_callers(profile: Path) -> Callers:
+    """Return the call graph of a Callgrind profile."""
+    callers: Callers = collections.defaultdict(set)
+    caller = ""
+    for line in profile.open():
+        key, _, value = line.rstrip().partition("=")
+        if key == "fn":
+            caller = value.partition("'")[0]  # the suffix is the recursion depth
+        elif key == "cfn":
+            callers[value.partition("'")[0]].add(caller)
+    return callers
+
+
+def count_definitions() -> collections.Counter[str]:
+    """Return how many compiled modules define each function."""
+    files = [*ROOT.glob("proxy/**/*.so"), *ROOT.glob("workers/**/*.so")]
+    symbols = subprocess.check_output(["nm", "--defined-only", *files], text=True)
+    return collections.Counter(re.findall(r"(?m) [tT] (\S+)$", symbols))
+
+
+def find_modules(
+    symbol: str, callers: Callers, definitions: collections.Counter[str], seen: Collection[str] = ()
+) -> set[str]:
+    """Return the modules whose copy of a function has run.
+
+    Each module has its own copy of Cython's helper functions, and calls only that copy.
+    """
+    if symbol not in definitions or symbol in seen:
+        return set()
+    module = module_of_symbol(symbol)
+    if module and definitions[symbol] == 1:
+        return {module}
+    found = [find_modules(each, callers, definitions, {*seen, symbol}) for each in callers[symbol]]
+    return set().union(*found) or {"proxy.shared_code"}
+
+
+def linker_pattern(module: str, symbol: str) -> str:
+    """Return a pattern for a symbol, without the module's name and Cython's running numbers."""
+    pattern = symbol.replace(mangle_module_name(module), "*")
+    if re.match(r"__pyx_(?:pw|pf|gb|specialmethod)_", symbol) or "scope_struct" in symbol:
+        pattern = re.sub(r"(?<=[_*])\d+|(?<=generator)\d*", "*", pattern)
+    return re.sub(r"\*+", "*", pattern)
+
+
+def main() -> None:
+    build_option_parser(__doc__).parse_args()
+    definitions = count_definitions()
+    lines = dict.fromkeys(f"{module} __pyx_f_*\n" for module in WHOLE_MODULES)
+    with tempfile.TemporaryDirectory() as folder:
+        for profile in run_profiler(OPERATIONS, 1, Path(folder)).values():
+            callers = read_callers(profile)
+            found = [
+                f"{module} {linker_pattern(module, symbol)}\n"
+                for symbol in list(callers)
+                for module in find_modules(symbol, callers, definitions)
+            ]
+            lines |= dict.fromkeys(sorted(found))
+    LIST.write_text(HEADING + "".join(lines))
+    print(f"{len(lines)} functions")
+
+
+if __name__ == "__main__":
+    main()
