@@ -23,22 +23,22 @@ from workers.udp import event_loop
 # needs more for something every message requires, raise the limit and give the reason in the
 # commit. TLS has no limit because OpenSSL does most of the work.
 BOUNDS = {
-    "options": 13_890,
+    "options": 13_820,
     "register": 22_800,
     "restarted": 22_800,
     "digest": 34_230,
-    "yealink": 39_140,
-    "zoiper": 38_370,
+    "yealink": 35_040,
+    "zoiper": 34_380,
     "call": 103_500,
-    "call@2": 135_800,
-    "tracked": 169_500,
-    "hidden": 431_500,
-    "between": 543_000,
-    "provider-phone": 380_000,
-    "provider-carrier": 410_500,
-    "trunk": 354_500,
+    "call@2": 133_200,
+    "tracked": 166_300,
+    "hidden": 402_300,
+    "between": 513_200,
+    "provider-phone": 342_300,
+    "provider-carrier": 366_300,
+    "trunk": 321_000,
     "tcp-refresh": 32_260,
-    "tcp-call": 183_600,
+    "tcp-call": 183_000,
 }
 
 
