@@ -222,7 +222,8 @@ class RelayResult:
         """The final status code; 0 while there is none.
 
         It is 408 after a timeout, 480 if there was no target, 487 if the caller cancelled, and 503
-        if no gateway was available.
+        if no gateway was available. After `relay`, a 503 from the next hop gives 500, which is what
+        the caller would get (RFC 3261 §16.7); `response.status` is then 503.
         """
         status: int = self._outcome.status
         return status
