@@ -199,13 +199,20 @@ def _report_lost_branch(scope: TranslationScope, statement: IfStatement, result:
         scope.add_report_note(f"{action} never runs: {why}")
 
 
+def explain_unreachable(cause: Statement | None) -> str:
+    """Return the report's reason for dropping code that is unreachable because of `cause`."""
+    if isinstance(cause, IfStatement) and "relay" in conversion_modes(cause.test):
+        return "sipherd itself responds with 500 if a relay fails, for example on a DNS error"
+    return "no request gets here"
+
+
 def _translate_branches(
     scope: TranslationScope, statement: IfStatement, code: PythonExpression
 ) -> list[Nodes]:
     """Translate both branches of an `if`, and merge the flow analysis states at their ends."""
     start, assigned = scope.path, scope.function.assigned_variables
     rc, inexact_rc = scope.rc, scope.inexact_rc_function
-    reason = "".join(scope.skip_reasons[-1:]) or "no request gets here"
+    reason = "".join(scope.skip_reasons[-1:]) or explain_unreachable(statement)
     made, ends, assigned_at_ends, codes = list[Nodes](), UNREACHABLE, [], set()
     for test_result, body in ((True, statement.then), (False, statement.else_body)):
         condition = code if test_result else negate_expression(code)

@@ -37,7 +37,7 @@ from workers.convert.code import (
 from workers.convert.flow_state import Fact
 from workers.convert.grammar import Call, format_expression
 from workers.convert.layout import IfNode
-from workers.convert.mappings import SEVERITY_MINOR
+from workers.convert.mappings import FUNCTION_MAP, SEVERITY_MINOR
 from workers.convert.scope import REPLY_CONTEXT, REQUEST_CONTEXT, TranslationScope
 from workers.convert.transformations import build_substitution
 from workers.convert.value_runtime import number_of
@@ -352,6 +352,11 @@ def _emit_socket(scope: TranslationScope, socket: PythonExpression) -> None:
         return
     if re.search(r"(?:^|:)[^\W\d][\w.-]*(?::\d+)?$", constant_value(socket) or ""):
         scope.add_report_note(f"{socket.text}: name the socket by its IP address")
+    if stream := re.match(r"(?i)f?\W+(tcp|tls|wss?):", socket.text):
+        if not scope.is_kamailio:
+            scope.add_report_note("the socket does not select the transport: put it in the URI")
+        elif not re.search(rf"(?i)listen\s*=.*\b{stream[1]}:", scope.script_text):
+            scope.add_report_note(f"{socket.text}: check that [listen] has this socket")
     scope.emit_line(f"set_send_socket(request, {as_str(socket).text})")
     scope.add_facts(Fact.NEXT_HOP_SET, Fact.SEND_SOCKET_SET)
 
@@ -361,7 +366,18 @@ def _convert_send_socket(scope: TranslationScope, call: Call) -> PythonExpressio
     return TRUE
 
 
+def _convert_ruri_alias(scope: TranslationScope, call: Call) -> PythonExpression:
+    """Translate `handle_ruri_alias()`, which is needed only for an alias that the script builds."""
+    if ";alias=" in re.sub(r'[=!]~\s*"[^"]*"', "", scope.script_text):
+        scope.add_report_note(
+            "sipherd does not decode the ;alias= that the script writes:"
+            " leave the Contact as it is, and call request.record_route()"
+        )
+    return scope.skip(FUNCTION_MAP[call.name].sipherd_equivalent)
+
+
 HANDLERS: Final[dict[str, Handler]] = {
+    "ruri_alias": _convert_ruri_alias,
     "change_user": _convert_change_user,
     "change_host": _convert_change_host,
     "set_uri": _convert_set_uri,

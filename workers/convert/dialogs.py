@@ -86,11 +86,12 @@ def _convert_record_route(scope: TranslationScope, call: Call) -> PythonExpressi
     if call.name != "record_route":
         text = f'{format_expression(call)}: set the advertised address with [listen] udp = ["a=b"]'
         scope.add_report_note(text)
-    if not re.search(r"loadmodule[^\n]*\btopo[hs]\b", scope.script_text):
+    if not scope.hides_topology:
         scope.emit_line("request.record_route()")
     else:
         is_masked = scope.modparam("topoh.mask_callid") == "1"
         scope.emit_line(f"request.hide_topology({'call_id=True' * is_masked})")
+        scope.add_facts(removed=[Fact.TOPOLOGY_VISIBLE])
     return TRUE
 
 

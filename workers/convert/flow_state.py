@@ -50,6 +50,7 @@ class Fact(StrEnum):
     SEND_SOCKET_SET = "the send socket is set"
     CONTACT_FIXED = "the original has put the source address into the Contact"
     ROUTE_UNCHECKED = "the script has neither followed nor removed a preloaded Route"
+    TOPOLOGY_VISIBLE = "no record_route() has been translated into hide_topology()"
     ROUTE_FOLLOWED = "loose_route() has made a further Route the next hop"
     CHANGES_APPLIED = "msg_apply_changes() has run"
     ACK_FOLLOWS = "the original routes the ACK for a 2xx along this path too"
@@ -158,7 +159,10 @@ class FlowState:
 UNREACHABLE: Final = FlowState()
 INITIAL_STATE: Final = FlowState(
     [
-        (frozenset({Fact.UNHANDLED, Fact.ROUTE_UNCHECKED}), IN_DIALOG_MASK >> 1),
+        (
+            frozenset({Fact.UNHANDLED, Fact.ROUTE_UNCHECKED, Fact.TOPOLOGY_VISIBLE}),
+            IN_DIALOG_MASK >> 1,
+        ),
         (frozenset({Fact.UNHANDLED, Fact.ACK_FOLLOWS}), IN_DIALOG_MASK),
     ]
 )

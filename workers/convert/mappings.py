@@ -138,7 +138,9 @@ request.dialog.set_variable(name, value) | route_parameter
 sipherd always sends responses to the source address of the request | done
     force_rport add_local_rport force_tcp_alias
 sipherd remembers the source address of a party behind NAT, and sends requests there | done
-    fix_nated_register handle_ruri_alias
+    fix_nated_register
+sipherd remembers the source address of a party behind NAT, and sends requests there | ruri_alias
+    handle_ruri_alias
 sipherd remembers the source address of a party behind NAT, and sends requests there | fix_contact
     fix_contact fix_nated_contact add_contact_alias set_contact_alias add_rcv_param (0|1)
 [nat] ping sends keepalives only to registered contacts behind NAT | remark comfort
@@ -167,7 +169,9 @@ sipherd creates and ends transactions by itself | done
     t_set_auto_inv_100 (1)
 sipherd opens, keeps and closes connections by itself | done
     set_reply_close set_reply_no_connect set_forward_no_connect set_forward_close
-    tcp_keepalive_enable tcp_keepalive_disable tcp_set_connection_lifetime (...)
+    tcp_keepalive_enable tcp_keepalive_disable (...)
+an idle connection without a registration closes after 120 s, even in a call | remark calls
+    tcp_set_connection_lifetime
 authorize() removes the credentials that it has verified | consume_credentials
     consume_credentials
 sipherd accepts WebSocket connections on [listen] ws and wss | done

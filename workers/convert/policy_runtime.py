@@ -144,9 +144,11 @@ def set_relay_option(request: sipherd.Request, name: str, value: Any) -> None:
 
 def set_send_socket(request: sipherd.Request, socket: str) -> None:
     """$fs = "udp:192.0.2.1:5060". An address that is not a listener is ignored."""
-    found = re.fullmatch(r"(?:[a-z]+:)?(\[.*\]|[0-9.]+)(?::([0-9]+))?", socket, re.I)
-    address = f"{found[1]}:{found[2] or 5060}" if found else ""
-    set_relay_option(request, "socket", is_myself(request, address) and address)
+    found = re.fullmatch(r"(?:([a-z]+):)?(\[.*\]|[0-9.]+)(?::([0-9]+))?", socket, re.I)
+    transport = (found[1] or "udp").lower() if found else ""
+    address = f"{found[2]}:{found[3] or (5061 if transport == 'tls' else 5060)}" if found else ""
+    suffix = f";transport={transport}" if transport in ("tcp", "tls", "ws", "wss") else ""
+    set_relay_option(request, "socket", is_myself(request, address) and address + suffix)
 
 
 def set_outbound_proxy(request: sipherd.Request, next_hop: str) -> None:

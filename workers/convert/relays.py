@@ -195,6 +195,13 @@ def _report_differences(scope: TranslationScope, has_failure_route: bool) -> Non
         scope.add_report_note("a relayed REGISTER keeps its Contact: call request.add_path()")
     if "INVITE" in fixed and not re.search("record_route|topology_hiding", scope.script_text):
         scope.add_report_note("the Contact stays as it is: call request.record_route()")
+    visible = path.restricted_to(path.kinds_with_fact(Fact.TOPOLOGY_VISIBLE))
+    # topoh and topos leave REGISTER and PUBLISH as they are
+    if set(visible.methods) - {"REGISTER", "PUBLISH"} and scope.hides_topology:
+        scope.add_report_note(
+            "the original also hides the topology of requests that it does not record-route:"
+            " call request.hide_topology() for them"
+        )
     for key in (
         (*path.facts_with_prefix("onreply_route["), DEFAULT_REPLY_ROUTE)
         if has_failure_route

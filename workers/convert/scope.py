@@ -269,6 +269,11 @@ class TranslationScope:
         return IS_KAMAILIO_KEY in self.constants
 
     @property
+    def hides_topology(self) -> bool:
+        """True if the script loads Kamailio's topoh or topos, which need no function call."""
+        return bool(re.search(r"loadmodule[^\n]*\btopo[hs]\b", self.script_text))
+
+    @property
     def context(self) -> str:
         """The kind of route that is being translated, such as `REPLY_CONTEXT`."""
         return self.function.context

@@ -10,7 +10,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_RECORDS, NameMapping, split_words
+from workers.convert.mappings import (
+    SEVERITY_MINOR,
+    SEVERITY_RECORDS,
+    SEVERITY_ROUTING,
+    NameMapping,
+    split_words,
+)
 from workers.convert.reading import read_script_text
 from workers.convert.report import NOTHING_TO_DO, VERDICT_NEEDS_DECISION
 from workers.convert.scope import CDR_FIELDS
@@ -557,10 +563,24 @@ def _ignore_setting(builder: SettingsBuilder, mapping: NameMapping, name: str, v
     """Do nothing for a setting that other code looks up in `SettingsBuilder.values`."""
 
 
+def _convert_connection_lifetime(
+    builder: SettingsBuilder, mapping: NameMapping, name: str, value: str
+) -> None:
+    """Report the fixed idle timeout. It is minor for a registrar, whose phones are exempt."""
+    is_short = value.isdecimal() and int(value) <= 120
+    is_minor = is_short or re.search(r"save\s*\(", builder.routes_text)
+    builder.record_verdict(
+        VERDICT_NEEDS_DECISION,
+        f"{name}: {mapping.sipherd_equivalent}",
+        SEVERITY_MINOR if is_minor else SEVERITY_ROUTING,
+    )
+
+
 CONVERTERS: Final[dict[str, Callable[[SettingsBuilder, NameMapping, str, str], None]]] = {
     **dict.fromkeys(("number", "limit", "timeout"), _convert_number),
     **dict.fromkeys(("table_name", "column_name"), _report_custom_table_name),
     **dict.fromkeys(("listener_option", "probe", "policy"), _ignore_setting),
+    "connection_lifetime": _convert_connection_lifetime,
     "set": lambda made, word, name, _: made.set_from_toml(word.sipherd_equivalent, name),
     "port": _check_port,
     "listener": _convert_listeners,

@@ -156,7 +156,7 @@ routing.py | policy
     cfgutils.shvset auth.username_spec tm.onreply_avp_mode=0 group.table group.use_domain
 sipherd does the same | nothing
     auto_aliases=0 dns_use_search_list=1 check_via=0 enable_sctp=0 sip_warning=0 force_rport=1
-    dialog.ka_interval=0 usrloc.cluster_mode=none
+    dialog.ka_interval=0 usrloc.cluster_mode=none tcp_accept_no_cl=0
     mhomed=1 auto_bind_ipv6=0 disable_dns_failover=0 use_dns_failover=1 dns_try_naptr=1 dns_srv_lb=1
     dns_srv_loadbalancing=1 disable_503_translation=0 tcp_accept_aliases=0 tls_verify_server=1
     tm.failure_reply_mode=3 tm.onreply_avp_mode=1 tm.auto_100trying=1
@@ -195,7 +195,6 @@ concerns only the old server's log; see [log] | nothing
     rr.enable_socket_mismatch_warning
 concerns only the old server's control interface; see sipherd ctl and [control] | nothing
     tm.pass_provisional_replies mi_*.* ctl.* jsonrpcs.* httpd.* xmlrpc.* xhttp.* cfg_rpc.*
-    tcp_accept_no_cl
 sipherd adds no Server or User-Agent header | nothing
     server_header user_agent_header server_signature
 changes only text that peers treat as opaque, or an internal key | nothing
@@ -203,8 +202,13 @@ changes only text that peers treat as opaque, or an internal key | nothing
     rr.append_fromtag uac.restore_passwd topoh.mask_key topoh.mask_ip topoh.?param_* topoh.*_prefix
     topoh.*_checks topos.sanity_checks topology_hiding.th_*_passwd topology_hiding.th_*_encode_*
 a phone's connection stays open while it is registered | nothing
-    tcp_connection_lifetime registrar.tcp_persistent_flag tcp_keep* websocket.keepalive_*
-    mid_registrar.tcp_persistent_flag
+    registrar.tcp_persistent_flag mid_registrar.tcp_persistent_flag
+sipherd has its own TCP keepalives and WebSocket pings | nothing
+    tcp_keep* websocket.keepalive_*
+an idle connection without a registration closes after 120 s, even in a call | connection_lifetime
+    tcp_connection_lifetime
+a SIP message over TCP without Content-Length gets 400, and its connection closes | missing comfort
+    tcp_accept_no_cl
 sipherd pings each contact behind NAT with OPTIONS | nothing
     nathelper.sipping_bflag
 it limits how long pike remembers an idle address, not how long it blocks one | nothing

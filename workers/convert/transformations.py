@@ -24,6 +24,7 @@ from workers.convert.code import (
     split_outside_brackets,
     without_none,
 )
+from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_ROUTING
 from workers.convert.scope import TranslationScope
 from workers.convert.value_runtime import python_regex
 from workers.convert.variables import (
@@ -158,6 +159,7 @@ _OPENSIPS_TRANSFORMATIONS: Final = _COMMON_TRANSFORMATIONS | {
 }
 _REGEX_ALTERNATION_PATTERN: Final = re.compile(r"[^()]*\|[^()]*")
 _MATCHES_TO_END_PATTERN: Final = re.compile(r"(?:\$|\.[*+]\)*)$")
+_CONTACT_PATTERN: Final = re.compile(r"(?i)\$\((?:ct|hdr\((?:Contact|m)\)(?:\[[^]]*\])?)\{tobody")
 _ESCAPES: Final = {"n": "\n", "r": "\r", "t": "\t"}
 
 
@@ -181,6 +183,10 @@ def translate_transformation(
     arguments = _translate_arguments(scope, name, rest, row.arguments) if row else None
     if row is None or arguments is None:
         return scope.report_unsupported(text, f"unsupported transformation {{{transformation}}}")
+    if name.startswith("tobody.") and _CONTACT_PATTERN.match(text):
+        why = "with several contacts, Kamailio returns null and sipherd reads the first"
+        is_likely = "REGISTER" in scope.path.methods and not scope.is_logging
+        scope.add_report_note(f"{text}: {why}", SEVERITY_ROUTING if is_likely else SEVERITY_MINOR)
     return _apply_transformation(row, code, arguments)
 
 

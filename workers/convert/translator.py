@@ -29,6 +29,7 @@ from workers.convert.conditions import (
     FAILURE_RETURN_CODE,
     RETURN_CODE_READ_PATTERN,
     SUCCESS_RETURN_CODE,
+    explain_unreachable,
     read_return_code,
     report_inexact_return_code,
     translate_if,
@@ -181,7 +182,8 @@ class RouteTranslator(TranslationScope):
         for at, statement in enumerate(statements):
             if not self.path:
                 rows = statement.first_line, statements[-1].last_line
-                self.report.record_verdict(*rows, NOTHING_TO_DO, "no request gets here")
+                reason = explain_unreachable(statements[at - 1] if at else None)
+                self.report.record_verdict(*rows, NOTHING_TO_DO, reason)
                 break
             self.current_block = statements, at
             self._translate_statement(statement)

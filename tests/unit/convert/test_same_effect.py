@@ -13,6 +13,12 @@ KAMAILIO = 'loadmodule "kex.so"\n' + ROUTE
 # -- request routing ------------------------------------------------------------------------------
 
 
+def test_tcp_send_socket_does_not_fail_a_relay_over_udp(tmp_path):
+    listeners = "listen=udp:127.0.0.1:5060\nlisten=tcp:127.0.0.1:5080\n"
+    script = listeners + KAMAILIO.format('$fs = "tcp:127.0.0.1:5080";\nt_relay();')
+    assert "INVITE sip:9@192.0.2.50" in call(converted_kit(tmp_path, script), "sip:9@192.0.2.50")
+
+
 @pytest.mark.parametrize(
     "lines",
     [
