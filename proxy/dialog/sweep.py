@@ -176,10 +176,10 @@ class DialogSweep:
         all calls if the peer is known to be handling calls too.
         """
         is_doubtful = self._has_seen_split or is_outcome_inferred(payload)
-        if not is_doubtful and self._sweeps_in_sync < SETTLING_SWEEPS:
-            is_doubtful = self._peer_sync.may_fail_again_on_peer(
-                payload, self.tracker.store.rules.node
-            )
+        rules = self.tracker.store.rules
+        # An anycast node takes over no ringing call.
+        if not is_doubtful and self._sweeps_in_sync < SETTLING_SWEEPS and not rules.anycast:
+            is_doubtful = self._peer_sync.may_fail_again_on_peer(payload, rules.node)
         is_sealed = get_u32(payload, AT_FLAGS) & CDR_STARTED
         return is_doubtful and not is_sealed and self.is_waiting_for_peers
 

@@ -177,6 +177,18 @@ def test_failure_that_both_nodes_see_gets_one_cdr(pair):
     assert pair.billed() == [(486, 0.0)]
 
 
+@pytest.mark.parametrize(("anycast", "cdr_count"), [(False, 0), (True, 1)])
+def test_only_a_failure_that_the_peer_can_see_again_delays_the_cdr(pair, anycast, cdr_count):
+    node = pair.nodes[0]
+    node.store.rules = DialogTrackingSettings(node=1, replicated=True, tag=b"vip", anycast=anycast)
+    pair.ring()
+    PeerSyncTimes(node.table).on_synced(node.store.wall_ms, 0, 0)
+    pair.split()
+    node.dialog().on_failure(486)
+    pair.wait(11)
+    assert len(pair.cdrs) == cdr_count
+
+
 @pytest.mark.parametrize("is_answered", [True, False])
 def test_timeout_on_a_node_that_is_cut_off_ends_no_call(pair, is_answered):
     pair.ring()
