@@ -28,7 +28,7 @@ class SqlServer(DatabaseServerProcess):
         self.port = free_port()
         self.client_port = self.port  # the port that sipherd connects to, possibly a proxy's
         self.options = options
-        self.cluster_members = [self]
+        self.members = [self]
 
     def start(self) -> None:
         """Start the server and wait until it accepts queries."""

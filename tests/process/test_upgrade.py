@@ -199,7 +199,7 @@ def test_upgrade_to_version_with_more_roles_and_counters(running, programs):
 
 def test_failure_after_validation_is_rolled_back(running, programs):
     before = running.children()
-    point = "    handover.check_compatibility()\n"
+    point = "    upgrade_state.check_compatibility()\n"
     fails = "    if 'SIPHERD_TRIAL' not in os.environ:\n        raise ValueError('too bad')\n"
     programs.install("2", {"supervisor/upgrade_restore": (point, point + fails)})
     upgrade(running, "upgrade failed")

@@ -10,6 +10,7 @@ from sqlalchemy import Engine
 
 from tests.storage.conftest import Rows
 from workers.storage.cdr_index import RETENTION_S
+from workers.storage.cdr_reader import CdrFileReader
 from workers.storage.cdr_tables import CdrTableWriter
 
 START = 1_700_000_000
@@ -25,12 +26,12 @@ def cdr(number: int, code: int, end: int, **more: object) -> dict[str, object]:
 
 def test_superseding_cdr_replaces_the_row(engine: Engine, rows: Rows, tmp_path: Path) -> None:
     def write(node: int, *cdrs: dict[str, object]) -> tuple[list[object], list[object]]:
-        child = Mock()
-        child.config.node.id, child.config.dialog.cdr_file = node, tmp_path / f"node{node}"
-        with child.config.dialog.cdr_file.open("ab") as file:
+        child, cdr_file = Mock(), tmp_path / f"node{node}"
+        child.config.node.id, child.config.dialog.cdr_file = node, cdr_file
+        with cdr_file.open("ab") as file:
             file.writelines(orjson.dumps(each) + b"\n" for each in cdrs)
         with engine.begin() as connection:
-            assert CdrTableWriter(child, [])._copy_batch(connection)
+            assert CdrTableWriter(child, [])._copy_batch(CdrFileReader(cdr_file), connection)
         return (
             [row["duration"] for row in rows("SELECT duration FROM acc ORDER BY id")],
             [row["sip_code"] for row in rows("SELECT sip_code FROM missed_calls ORDER BY id")],

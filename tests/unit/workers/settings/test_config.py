@@ -43,7 +43,7 @@ def test_empty_file_gives_default_configuration(tmp_path, monkeypatch):
     for text, file in product(("", "[node]\nid = 2\n"), (tmp_path / "s.toml", link)):
         (tmp_path / "s.toml").write_text(text)
         folder, found = file.parent, load_config(file)
-        assert found.directory == folder
+        assert found.path.parent == folder
         assert found.node.runtime_dir == runtime_dir(file) == folder / "var"
         assert found.storage.urls == (f"sqlite:///{folder}/var/sipherd.db",)
     assert config.log.file is None
