@@ -124,13 +124,15 @@ def test_signed_fields_have_unambiguous_boundaries():
     assert len(aims) == 5
 
 
+# A nonce's serial number is arbitrary; releases must agree on its layout and its MAC.
+RELEASED_NONCE = b"018bcfe56800000786c1ae8d34f79f39b4bd3fa5aa42"
 SIGNED = {
     "branch": b"z9hG4bK84bbeb6e838dfe2dbec667eea43f313b",
     "hashes": (226617338, 14336438),
     "cookies": [b"d2a35839597cf5d2", b"f0b1069e78867945"],
     "tags": [b"6635e09e62d55456", b"6635e09e62d55456", b"9f4f52be909e7520"],
     "own": b"z9hG4bK203cc59c38e10b8b",
-    "nonce": b"018bcfe56800000786c1ae8d34f79f39b4bd3fa5aa42",
+    "nonce issued at": 1_700_000_000_000,
     "twin": 6880875090854050472,
     "flow": b";callee=203.0.113.8:5062~transport+tcp~flow+1f~f615ee7717da5de1",
     "name": b";caller=203.0.113.8:5062~transport+tcp~flow+1f~79165fe4d4effd23",
@@ -156,7 +158,7 @@ def signed() -> dict[str, object]:
         "cookies": [signer.route_cookie(call, b"a", did) for did in (b"", b"0123456789")],
         "tags": [signer.local_to_tag(each) for each in (invite(), *others)],
         "own": signer.via_branch_for_own_request(b"BYE 1"),
-        "nonce": nonces.generate(1_700_000_000_000, b"example.com", 3, HOST),
+        "nonce issued at": nonces.verified_issue_time_ms(RELEASED_NONCE, b"example.com", 3, HOST),
         "twin": nonces.retransmission_hash(b"REGISTER sip:example.com", b"192.0.2.1:5060"),
         "flow": flow_token(signer, CALLEE_PARAM, call, b"sip:bob@10.0.0.1:5070;x", reach),
         "name": flow_token(signer, CALLER_PARAM, call, b"sip:bob@pc.example", reach),
