@@ -239,7 +239,7 @@ STORAGE_ROWS_REFUSED: Final = counter("storage:rows_refused")
 """Rows rejected by a reachable database. Run `sipherd db check`."""
 STORAGE_COMPARISONS: Final = counter("storage:comparisons")
 """Full comparisons of an in-memory table with a database."""
-STORAGE_QUERIES: Final = counter("storage:questions")
+STORAGE_QUESTIONS: Final = counter("storage:questions")
 """Queries that workers sent to the storage process."""
 STORAGE_PARKED: Final = counter("storage:parked")
 """Responses that had to wait for the database."""
@@ -457,7 +457,7 @@ MEDIA_ERRORS: Final = counter("sipherd:media_errors")
 """Error responses from media relays; the log has the reasons."""
 MEDIA_SILENCES: Final = counter("sipherd:media_silences")
 """Commands to media relays that timed out."""
-MEDIA_COMMANDS_REJECTED: Final = counter("sipherd:media_questions_refused")
+MEDIA_QUESTIONS_REFUSED: Final = counter("sipherd:media_questions_refused")
 """Commands to media relays not sent because the worker had too many pending."""
 MEDIA_ONE_WAY: Final = counter("sipherd:media_one_way")
 """Answered calls in which one party sent no media (one-way audio)."""
@@ -509,7 +509,7 @@ REFUSALS_OVERLOAD: Final = counter("sipherd:refusals_overload")
 """Out-of-dialog requests rejected because of too many transactions or dialogs."""
 REFUSALS_REQUEST: Final = counter("sipherd:refusals_request")
 """Out-of-dialog requests rejected because they violate SIP, such as Max-Forwards 0."""
-REFUSALS_INTERNAL_ERROR: Final = counter("sipherd:refusals_fault")
+REFUSALS_FAULT: Final = counter("sipherd:refusals_fault")
 """Out-of-dialog requests rejected because of an error in the policy."""
 REFUSALS_POLICY: Final = counter("sipherd:refusals_policy")
 """Out-of-dialog requests rejected by a decision of the policy."""

@@ -357,7 +357,7 @@ class StorageProcess:
         """
         users: list[StorageQuery] = []
         policy_sql_count = 0
-        self.counters.add(ids.STORAGE_QUERIES, len(messages))
+        self.counters.add(ids.STORAGE_QUESTIONS, len(messages))
         for data in messages:
             try:
                 query = decode_storage_query(data)

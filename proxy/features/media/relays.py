@@ -17,7 +17,7 @@ from proxy.gateways import health
 from proxy.gateways.choice import ORDER_BY_WEIGHT, GatewaySelector
 from proxy.gateways.gateway import Gateway, GatewaySet
 from proxy.limits.bounds import MAX_PENDING_MEDIA_REQUESTS
-from proxy.limits.counters import MEDIA_COMMANDS_REJECTED, MEDIA_ERRORS, MEDIA_SILENCES
+from proxy.limits.counters import MEDIA_ERRORS, MEDIA_QUESTIONS_REFUSED, MEDIA_SILENCES
 from proxy.shm.gateway_table import DOWN, GatewayTable
 from proxy.transaction.timers import TimerOwner
 
@@ -133,7 +133,7 @@ class MediaRelayClient:
     ) -> NgCommand | None:
         """Return a new pending command; if there are too many, fail it and return None."""
         if len(self.pending) >= MAX_PENDING_MEDIA_REQUESTS:
-            self.worker.counters.add(MEDIA_COMMANDS_REJECTED, 1)
+            self.worker.counters.add(MEDIA_QUESTIONS_REFUSED, 1)
             on_response(None)
             return None
         self.cookie_counter += 1

@@ -8,7 +8,13 @@ from pathlib import Path
 from proxy.core.reject_reasons import REJECTION_COUNTERS
 from proxy.limits import counters, measures
 
-LISTS = {"MEASURE_COLUMN_COUNT", "MEASURES_AT", "COUNT", "SL_CLASS_REPLIES", "TM_CLASS_TRANSACTIONS"}
+LISTS = {
+    "MEASURE_COLUMN_COUNT",
+    "MEASURES_AT",
+    "COUNT",
+    "SL_CLASS_REPLIES",
+    "TM_CLASS_TRANSACTIONS",
+}
 
 
 def columns() -> dict[str, int]:

@@ -647,7 +647,7 @@ def test_process_does_not_sleep_while_work_remains(storage, monkeypatch):
         if data[0] == InternalMessage.STORAGE_RESULT
     ]
     assert [decode_result_part(data[1:]).rows[0][0].decode() for data in came] == [*names]
-    assert (child.tables.slots.counter_total(ids.STORAGE_QUERIES), answers.table.count) == (6, 0)
+    assert (child.tables.slots.counter_total(ids.STORAGE_QUESTIONS), answers.table.count) == (6, 0)
     storage.ask(QueryKind.SUBSCRIBER, b"nobody", b"example.com")
     assert {answers.get_result(key).state for key in keys} == {RESULT_FOUND}
 
