@@ -46,7 +46,7 @@ from workers.convert.grammar import (
     Variable,
     format_expression,
 )
-from workers.convert.mappings import SEVERITY_MINOR, SEVERITY_SECURITY
+from workers.convert.mappings import SEVERITY_SECURITY
 from workers.convert.matching import build_method_test, translate_pattern, translate_regex_match
 from workers.convert.scope import TranslationScope
 from workers.convert.switches import CaseTest
@@ -185,9 +185,6 @@ def translate_number(scope: TranslationScope, value: Expression) -> PythonExpres
         if code.kind in (STR, OPTIONAL):
             note_mixed_types(scope, value)
         return as_int(code)
-    if re.fullmatch(r"\$(?:[rfto]U|a[uU])", text := format_expression(value)):
-        why = "as a number, it overflows above 2147483647 in Kamailio, but not in sipherd"
-        scope.add_report_note(f"{text}: {why}", SEVERITY_MINOR)
     if not isinstance(value, BinaryOperation) or value.operator != "+":
         return as_int(scope.translate_as_value(value))
     first: Expression = value
